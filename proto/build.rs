@@ -143,6 +143,10 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             .type_attribute(&path, "#[serde(rename_all = \"camelCase\", default)]")
             .field_attribute(&path, "#[serde(skip_serializing_if = \"crate::json::is_default\", deserialize_with = \"crate::json::null_is_default\")]");
     }
+    // Released with these traits, which prost does not derive for a message with a list of messages.
+    for message in ["v1.AddressAssignment", "internal.v1.Member", "internal.v1.SetMember"] {
+        build = build.type_attribute(format!(".fairlead.{message}"), "#[derive(Eq, Hash)]");
+    }
     for (field, name) in SPECIAL_NAMES {
         build = build.field_attribute(format!(".fairlead.v1.{field}"), format!("#[serde(rename = \"{name}\")]"));
     }

@@ -3,8 +3,9 @@
 //! Invariant: a worker has at most one thread and one waiting operation. A newer operation replaces the waiting one, so
 //! each must read or write the whole state.
 
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::{hangs, simulation};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, mpsc};
+use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
 
 /// How long the agent waits for its state directory or a host file before it continues without the result.
@@ -40,7 +41,7 @@ impl DiskWorker {
             return Some(work());
         }
         let (sender, result) = mpsc::channel();
-        let mut state = self.0.lock();
+        let mut state = self.0.state.locked();
         state.next = Some(Box::new(move || drop(sender.send(work()))));
         let is_idle = state.busy_since.is_none();
         let deadline = *state.busy_since.get_or_insert_with(Instant::now) + self.0.wait;
@@ -62,7 +63,7 @@ impl DiskWorker {
 impl Shared {
     fn drain(&self) {
         loop {
-            let mut state = self.lock();
+            let mut state = self.state.locked();
             let work = state.next.take();
             state.busy_since = work.is_some().then(Instant::now);
             drop(state);
@@ -70,10 +71,6 @@ impl Shared {
             let _call = hangs::track(self.what.as_str());
             work();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

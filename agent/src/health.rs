@@ -27,6 +27,7 @@ use std::time::Duration;
 use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::health::*;
 

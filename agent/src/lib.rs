@@ -10,6 +10,7 @@
 //! Invariant: losing the servers, or stopping or restarting the agent, removes no rule.
 
 pub mod announce;
+#[cfg(not(without_compat))]
 mod compat;
 pub mod config;
 pub mod diagnostics;
@@ -42,5 +43,6 @@ pub use pod_network::EngineSettings;
 pub use run::modes::{clean, resolve as resolve_mode};
 pub use run::{cleanup, run, run_dns_standby, run_with};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::*;

@@ -11,13 +11,14 @@ use crate::kernel::linux::{in_namespace, reset_connections};
 use crate::plan::closing::{ClosedEndpoints, closed_endpoints};
 use crate::plan::flows::{Flow, FlowSelector, Frontend, ReplySource};
 use crate::plan::{Family, NodeFacts};
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::view::{NamespacedName, NodeView, ServiceView};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -90,7 +91,7 @@ impl Resets {
         facts: &NodeFacts,
         annotated: impl Fn(&NamespacedName) -> Option<ServiceView>,
     ) {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         let all = changed.is_none().then(|| view.services.keys());
         if all.is_some() {
             state.services.clear();
@@ -111,7 +112,7 @@ impl Resets {
 
     /// Starts a scan for the Services that were recorded since the last call. The kernel must have their rules.
     pub(crate) fn mark_programmed(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         let planned = std::mem::take(&mut state.planned);
         if !planned.is_empty() {
             state.due.extend(planned.into_iter().map(|name| (name, 0)));
@@ -121,12 +122,12 @@ impl Resets {
 
     async fn run(self, namespace: Option<PathBuf>) {
         loop {
-            let is_rescan_due = !self.lock().due.is_empty();
+            let is_rescan_due = !self.state.locked().due.is_empty();
             tokio::select! {
                 () = self.programmed.notified() => {}
                 () = tokio::time::sleep(RESCAN_DELAY), if is_rescan_due => {}
             }
-            let (due, started) = (std::mem::take(&mut self.lock().due), Instant::now());
+            let (due, started) = (std::mem::take(&mut self.state.locked().due), Instant::now());
             let (resets, namespace, names) = (self.clone(), namespace.clone(), Vec::from_iter(due.keys().cloned()));
             let scan = move || in_namespace(namespace.as_deref(), || resets.scan(&names)).map_err(io::Error::other)?;
             let is_clean = match tokio::task::spawn_blocking(scan).await.unwrap_or_else(|error| Err(error.into())) {
@@ -142,7 +143,7 @@ impl Resets {
             };
             let limit = if is_clean { 2 } else { MAX_SCANS };
             for (name, scans) in due.into_iter().filter(|(_, scans)| scans + 1 < limit) {
-                self.lock().due.entry(name).or_insert(scans + 1);
+                self.state.locked().due.entry(name).or_insert(scans + 1);
             }
             tokio::time::sleep((started.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE)).await;
         }
@@ -173,10 +174,6 @@ impl Resets {
     }
 
     fn target(&self, name: &NamespacedName) -> Option<Arc<Target>> {
-        self.lock().services.get(name).cloned()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.locked().services.get(name).cloned()
     }
 }

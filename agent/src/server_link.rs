@@ -4,10 +4,11 @@
 //!
 //! Invariant: no call blocks on the network without a time limit, and nothing queues up without a stream.
 
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::agent_message::Kind;
 use fairlead_proto::v1::{ConfirmView, HostSuspicion, Leave};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
@@ -129,7 +130,7 @@ impl ServerLink {
     }
 
     fn pending(&self) -> MutexGuard<'_, Pending> {
-        self.0.pending.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.pending.locked()
     }
 }
 

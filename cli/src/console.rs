@@ -4,10 +4,11 @@
 //!
 //! The macros below replace the standard ones in the whole crate, because those panic when the reader has gone.
 
+use fairlead_proto::lock::MutexExt as _;
 use std::borrow::Cow;
 use std::fmt::Arguments;
 use std::io::{IsTerminal, Write};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 macro_rules! println {
     ($($text:tt)+) => {
@@ -87,7 +88,7 @@ pub fn write_exact(stream: impl Write + IsTerminal, text: &str) -> std::io::Resu
 }
 
 fn write_unescaped(mut stream: impl Write + IsTerminal, text: &str) -> std::io::Result<()> {
-    let status = STATUS.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let status = STATUS.locked().clone();
     if !status.is_empty() {
         draw_status("");
     }
@@ -107,7 +108,7 @@ pub fn can_show_status() -> bool {
 
 /// Replaces the status line, or erases it if `text` is empty. Call it only if [`can_show_status`].
 pub fn set_status(text: &str) {
-    let mut status = STATUS.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut status = STATUS.locked();
     if !(status.is_empty() && text.is_empty()) {
         *status = escape_line(text).into_owned();
         draw_status(&status);

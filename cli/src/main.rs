@@ -8,7 +8,6 @@ mod allocator;
 mod client;
 mod daemon;
 pub mod dev_discovery;
-mod error_text;
 mod help;
 mod host_dns;
 mod man;
@@ -18,6 +17,7 @@ mod telemetry;
 
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
+use fairlead_proto::error_chain::with_causes;
 use std::process::ExitCode;
 use tokio::runtime::{Builder, Runtime};
 
@@ -57,6 +57,7 @@ enum Command {
 
 fn main() -> ExitCode {
     allocator::tune_c_library();
+    fairlead_proto::build_info::set_commit(env!("FAIRLEAD_COMMIT"));
     let matches = command_tree().try_get_matches();
     let name = matches.as_ref().ok().and_then(|matches| matches.subcommand_name()).unwrap_or_default().to_owned();
     let cli = match matches.and_then(|matches| parse(&matches)) {
@@ -122,7 +123,7 @@ async fn dispatch(name: String, cli: Cli) -> ExitCode {
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            telemetry::finish_log(Some(&format!("error: {}", error_text::with_causes(&error))));
+            telemetry::finish_log(Some(&format!("error: {}", with_causes(&*error))));
             ExitCode::FAILURE
         }
     }

@@ -6,6 +6,10 @@ cd "$(dirname "$0")/../.."
 profile=${1:?usage: build.sh dev|release [CARGO-ARGUMENT…]}
 shift
 if [ "$profile" != dev ]; then
+  if [ -z "${FAIRLEAD_COMMIT:-}" ] && [ -e .git ] && [ -n "$(git status --porcelain --untracked-files=no)" ]; then
+    FAIRLEAD_COMMIT=$(git rev-parse --short=12 HEAD)-dirty
+    export FAIRLEAD_COMMIT
+  fi
   exec deploy/build/portable.sh cargo build --profile "$profile" --locked --package fairlead --bin fairlead "$@"
 fi
 deploy/build/rocksdb.sh

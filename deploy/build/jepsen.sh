@@ -21,11 +21,13 @@ cp "$target/debug/fairlead" "$target/mutants/fairlead"
 deploy/build/build.sh "$profile" --package fairlead-jepsen --bins
 program=$target/$folder/fairlead harness=$target/$folder/fairlead-jepsen earlier=$target/$folder/earlier.bin
 deploy/build/version.sh earlier "$profile" "$earlier"
-released=$target/$folder/released.bin
-deploy/build/version.sh earlier "$profile" "$released" 94cd1c8
+releases=$(awk '$1 ~ /^[0-9]+\./ && $2 != "-" {print $1 "=" $2}' cli/tests/compatibility/releases.txt)
+for release in $releases; do deploy/build/version.sh earlier "$profile" "$target/$folder/${release%=*}.bin" "${release#*=}"; done
 upgrade_from_release() {
-  "$harness" run upgrade procedures --fairlead "$program" --earlier "$released" --kubectl "$kubectl" --seconds "$1" --seed "$seed" \
-    --store "$store/from-release"
+  for release in $releases; do
+    "$harness" run upgrade procedures --fairlead "$program" --earlier "$target/$folder/${release%=*}.bin" --kubectl "$kubectl" \
+      --seconds "$1" --seed "$seed" --store "$store/from-${release%=*}"
+  done
 }
 # Points at which a server dies by itself are in builds with debug assertions only.
 crash() { "$harness" run crash --fairlead "$target/mutants/fairlead" --seconds "$1" --seed "$seed" --store "$store"; }

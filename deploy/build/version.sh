@@ -6,8 +6,8 @@ set -euo pipefail
 usage="usage: version.sh later|earlier PROFILE FILE [COMMIT]"
 which=${1:?$usage} profile=${2:?$usage} file=$(realpath -m "${3:?$usage}")
 # By default, the last commit with machine version 6 and data directory format 1.
-before=${4:-33098cd58a91}
 cd "$(dirname "$0")/../.."
+before=${4:-$(awk '$1 == "format-1" {print $2}' cli/tests/compatibility/releases.txt)}
 target=$(realpath -m "${CARGO_TARGET_DIR:-target}")
 folder=$target/$([ "$profile" = dev ] && echo debug || echo "$profile")
 # In the same place each time, and with the files' times: so cargo builds only what changed.

@@ -8,20 +8,21 @@ use crate::disk::Disk;
 use crate::hosts::{Host, Hosts};
 use anyhow::{Context as _, ensure};
 use arguments::Topology;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::tls::{SERVER_NAME, Transport};
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::{StatusRequest, StatusResponse};
-use nix::sys::signal::{Signal, kill};
-use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
-use nix::unistd::Pid;
+use fairlead_testkit::process;
+use nix::sys::signal::Signal;
 use std::collections::BTreeMap;
-use std::fs::{self, OpenOptions};
+use std::fs::{self};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::process::{Command, Stdio};
+use std::sync::{Mutex, MutexGuard};
+use std::time::Duration;
 use tonic::transport::Channel;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::cluster::*;
 
@@ -39,31 +40,25 @@ const DISK_MIB: u32 = 768;
 /// The process on one host and its state.
 #[derive(Default)]
 struct Process {
-    child: Option<Child>,
+    child: Option<process::Process>,
     paused: bool,
     starts: u32,
 }
 
 impl Process {
-    fn pid(&self) -> Option<Pid> {
-        self.child.as_ref().and_then(|child| i32::try_from(child.id()).ok()).map(Pid::from_raw)
+    fn is_running(&mut self) -> bool {
+        self.child.as_mut().is_some_and(process::Process::is_running)
     }
 
-    fn signal(&self, signal: Signal) {
-        if let Some(pid) = self.pid() {
-            let _ = kill(pid, signal);
+    fn signal(&mut self, signal: Signal) {
+        if let Some(child) = &mut self.child {
+            child.send(signal);
         }
     }
 
+    /// Kills the process unless it has exited.
     fn reap(&mut self) {
-        if let Some(mut child) = self.child.take() {
-            let _ = child.wait();
-            // A killed process leaves behind the shared memory that libfaketime uses to talk to its children.
-            for name in ["faketime_shm_", "sem.faketime_sem_"] {
-                let _ = fs::remove_file(format!("/dev/shm/{name}{}", child.id()));
-            }
-        }
-        self.paused = false;
+        (self.child, self.paused) = (None, false);
     }
 }
 
@@ -188,7 +183,7 @@ impl Cluster {
         let mut command = Command::new("mount");
         command.args(["-t", "tmpfs", "-o", &format!("size={DISK_MIB}m"), "fairlead-jepsen"]).arg(mount_point);
         ensure!(command.status()?.success(), "failed to mount a tmpfs on {}", mount_point.display());
-        lock(&self.mount_points).push(mount_point.to_owned());
+        self.mount_points.locked().push(mount_point.to_owned());
         Ok(())
     }
 
@@ -227,7 +222,7 @@ impl Cluster {
 
     /// Returns the hosts of the agents that serve DNS: those that run the binary under test.
     pub fn dns_agents(&self) -> Vec<Host> {
-        let old_binaries = lock(&self.old_binaries);
+        let old_binaries = self.old_binaries.locked();
         self.all_hosts().filter(|host| matches!(host, Host::Agent(_)) && !old_binaries.contains_key(host)).collect()
     }
 
@@ -243,27 +238,27 @@ impl Cluster {
     }
 
     fn process(&self, host: Host) -> Option<MutexGuard<'_, Process>> {
-        self.processes.get(&host).map(lock)
+        self.processes.get(&host).map(|process| process.locked())
     }
 
     /// Sets the extra environment variables of a host's process, effective from its next start.
     pub fn set_environment(&self, host: Host, variables: Vec<(String, String)>) {
-        lock(&self.environment).insert(host, variables);
+        self.environment.locked().insert(host, variables);
     }
 
     /// Makes each of the [`Cluster::fault_targets`] run an old binary until it is upgraded.
     pub fn use_old_binary(&self, old_binary: &Path) {
-        *lock(&self.old_binaries) = self.fault_targets().map(|host| (host, old_binary.to_owned())).collect();
+        *self.old_binaries.locked() = self.fault_targets().map(|host| (host, old_binary.to_owned())).collect();
     }
 
     /// Returns the hosts that still run the old binary.
     pub fn hosts_to_upgrade(&self) -> Vec<Host> {
-        lock(&self.old_binaries).keys().copied().collect()
+        self.old_binaries.locked().keys().copied().collect()
     }
 
     /// Makes `host` run the binary under test from its next start.
     pub fn upgrade(&self, host: Host) {
-        lock(&self.old_binaries).remove(&host);
+        self.old_binaries.locked().remove(&host);
     }
 
     /// Starts a host's process unless it is already running.
@@ -280,12 +275,11 @@ impl Cluster {
     /// Fails if the log file cannot be opened or the process cannot be spawned.
     pub fn start_with(&self, host: Host, extra_env: &[(&str, String)]) -> anyhow::Result<()> {
         let Some(mut process) = self.process(host) else { return Ok(()) };
-        if process.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None))) {
+        if process.is_running() {
             return Ok(());
         }
         process.reap();
-        let log = OpenOptions::new().create(true).append(true).open(self.log_path(host))?;
-        let old_binary = lock(&self.old_binaries).get(&host).cloned();
+        let old_binary = self.old_binaries.locked().get(&host).cloned();
         let mut command = self.hosts.command(host, &old_binary.as_ref().unwrap_or(&self.program).to_string_lossy());
         match host {
             Host::Server(number) => self.add_server_args(&mut command, number),
@@ -299,13 +293,10 @@ impl Cluster {
                 command.args(["--listen-dns", &format!("{}:53", host.address())]);
             }
         }
-        let variables = lock(&self.environment).get(&host).cloned().unwrap_or_default();
-        command
-            .envs(variables)
-            .envs(extra_env.iter().map(|(name, value)| (name, value)))
-            .stdout(log.try_clone()?)
-            .stderr(log);
-        process.child = Some(command.spawn().context("failed to start the fairlead binary")?);
+        let variables = self.environment.locked().get(&host).cloned().unwrap_or_default();
+        command.envs(variables).envs(extra_env.iter().map(|(name, value)| (name, value)));
+        let child = process::Process::spawn(&mut command, self.log_path(host));
+        process.child = Some(child.context("failed to start the fairlead binary")?);
         process.starts += 1;
         Ok(())
     }
@@ -332,8 +323,7 @@ impl Cluster {
     /// Sends SIGKILL and waits for the process to exit. Returns whether it was running.
     pub fn kill(&self, host: Host) -> bool {
         let Some(mut process) = self.process(host) else { return false };
-        let was_running = process.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None)));
-        process.signal(Signal::SIGKILL);
+        let was_running = process.is_running();
         process.reap();
         was_running
     }
@@ -342,17 +332,9 @@ impl Cluster {
     pub fn terminate(&self, host: Host) -> bool {
         let Some(mut process) = self.process(host) else { return false };
         process.signal(Signal::SIGTERM);
-        let deadline = Instant::now() + Duration::from_secs(10);
-        while Instant::now() < deadline {
-            if process.child.as_mut().is_none_or(|child| matches!(child.try_wait(), Ok(Some(_)))) {
-                process.reap();
-                return true;
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        process.signal(Signal::SIGKILL);
+        let has_exited = process.child.as_mut().is_none_or(|child| child.wait(Duration::from_secs(10)).is_some());
         process.reap();
-        false
+        has_exited
     }
 
     /// Sends SIGSTOP. Returns `false` if the host has no process.
@@ -365,9 +347,7 @@ impl Cluster {
 
     /// Returns whether all threads of a host's process have stopped, which happens some time after [`Self::pause`].
     pub(crate) fn is_stopped(&self, host: Host) -> bool {
-        let flags = WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
-        let pid = self.process(host).and_then(|process| process.pid());
-        pid.is_some_and(|pid| matches!(waitid(Id::Pid(pid), flags), Ok(WaitStatus::Stopped(..))))
+        self.process(host).is_some_and(|process| process.child.as_ref().is_some_and(process::Process::is_stopped))
     }
 
     /// Sends SIGCONT.
@@ -380,8 +360,7 @@ impl Cluster {
 
     /// Returns whether a host's process is alive. A paused process counts as running.
     pub fn is_running(&self, host: Host) -> bool {
-        self.process(host)
-            .is_some_and(|mut process| process.child.as_mut().is_some_and(|child| matches!(child.try_wait(), Ok(None))))
+        self.process(host).is_some_and(|mut process| process.is_running())
     }
 
     /// Fetches the cluster status from a server. Returns `None` on error or timeout.
@@ -423,12 +402,6 @@ impl Cluster {
     }
 }
 
-/// Locks a mutex, ignoring poisoning. The harness keeps guarded data consistent between statements, so it is still
-/// usable after a panic.
-pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Unmounts all of the harness's disks under `store`. Used when the harness is interrupted during a run.
 pub fn unmount_all(store: &Path) {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
@@ -461,7 +434,7 @@ impl Cluster {
             // Unmount the FUSE disk before its backing tmpfs. The FUSE process then exits on its own.
             let _ = Command::new("umount").arg("-l").arg(self.data_dir(*host)).stderr(Stdio::null()).status();
         }
-        for mount_point in lock(&self.mount_points).drain(..) {
+        for mount_point in self.mount_points.locked().drain(..) {
             let _ = Command::new("umount").arg("-l").arg(&mount_point).status();
         }
         self.hosts.down();

@@ -14,6 +14,7 @@ pub mod certificates;
 pub mod checker;
 pub mod client;
 pub mod cluster;
+#[cfg(not(without_compat))]
 mod compat;
 mod detection;
 pub mod disk;

@@ -1,6 +1,5 @@
 //! The report of a run: text, JSON, an SVG timeline and the EDN history.
 
-use crate::cluster::lock;
 use crate::edn;
 use crate::history::count_outcomes;
 use crate::history::{Operation, Verdict};
@@ -8,6 +7,7 @@ use crate::nemesis::FaultRecord;
 use crate::scenario::Plan;
 use crate::workload::RunContext;
 use crate::workload::dns::{DnsAnswer, Lookup};
+use fairlead_proto::lock::MutexExt as _;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -48,13 +48,13 @@ impl Report {
         faults: Vec<FaultRecord>,
         checks: Vec<(&'static str, Verdict)>,
     ) -> Self {
-        let history = lock(&context.history);
+        let history = context.history.locked();
         let (done, refused, unknown) = count_outcomes(&history);
-        let sessions = lock(&context.watched);
-        let lookups = lock(&context.lookups);
+        let sessions = context.watched.locked();
+        let lookups = context.lookups.locked();
         let count_lookups =
             |wanted: &[DnsAnswer]| lookups.iter().filter(|lookup| wanted.contains(&lookup.said)).count();
-        let agent_lookups = lock(&context.agent_lookups);
+        let agent_lookups = context.agent_lookups.locked();
         let agent_answers =
             agent_lookups.iter().filter(|lookup| matches!(lookup.said, DnsAnswer::Addresses(_) | DnsAnswer::Nothing));
         let (stale_answers, fresh_answers): (Vec<&Lookup>, Vec<&Lookup>) =
@@ -79,17 +79,17 @@ impl Report {
             ("connections", context.connections.answered.load(Ordering::Relaxed)),
             ("connections failed", context.connections.failed.load(Ordering::Relaxed)),
             ("pods replaced", context.replaced.load(Ordering::Relaxed)),
-            ("deaths of a node", to_u64(lock(&context.deaths).len())),
+            ("deaths of a node", to_u64(context.deaths.locked().len())),
         ]);
-        let periods = lock(&context.failover.periods);
-        let large_service = lock(&context.large_service);
+        let periods = context.failover.periods.locked();
+        let large_service = context.large_service.locked();
         let in_some_scenarios = [
-            ("agents silent with a live pod", lock(&context.silences).len()),
-            ("pool lists", lock(&context.pool_snapshots).len()),
+            ("agents silent with a live pod", context.silences.locked().len()),
+            ("pool lists", context.pool_snapshots.locked().len()),
             ("lists of the large Service's pods", large_service.pods.len()),
             ("versions of its Endpoints", large_service.versions.len()),
             ("peer addresses changed", context.cluster.moves()),
-            ("host faults", lock(&context.failover.disturbances).len()),
+            ("host faults", context.failover.disturbances.locked().len()),
             ("ARP surveys", periods.iter().map(|period| period.surveys.len()).sum()),
         ];
         let occurred = in_some_scenarios.into_iter().filter(|(_, count)| *count > 0);

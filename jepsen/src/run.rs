@@ -10,7 +10,7 @@ mod pod_ranges;
 mod procedures;
 mod programmed;
 
-use crate::cluster::{Cluster, lock};
+use crate::cluster::Cluster;
 use crate::distance::Relay;
 use crate::history::{Anomaly, Verdict};
 use crate::hosts::{Host, Hosts};
@@ -23,6 +23,7 @@ use crate::validate;
 use crate::workload::{self, RunContext, Worker, dataplane, dns, failover, large_service, lists, registers, set};
 use anyhow::{Context as _, ensure};
 use checks::{check_names, check_nodes, run_checks};
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::Kind as ObjectKind;
 use futures::FutureExt as _;
 use std::collections::BTreeMap;
@@ -33,6 +34,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::run::*;
 
@@ -96,7 +98,7 @@ async fn run_on_hosts(plan: &scenario::Plan, hosts: Hosts) -> anyhow::Result<Rep
             let anomaly = Anomaly { kind: "no-progress", what: format!("{error:#}"), operations: Vec::new() };
             let report =
                 Report::from_parts(plan, &context, Vec::new(), vec![("progress", Verdict::Broken(vec![anomaly]))]);
-            report.save(&dir, &lock(&context.history)).map(|()| report)
+            report.save(&dir, &context.history.locked()).map(|()| report)
         }
         result => result,
     };
@@ -142,7 +144,7 @@ async fn run_phases(plan: &scenario::Plan, context: &Arc<RunContext>, dir: &Path
     checks.extend(recovery);
     checks.extend(programmed.map(|verdict| ("programmed", verdict)));
     if context.cluster.is_distant() {
-        let history = lock(&context.history);
+        let history = context.history.locked();
         checks.push(("progress", validate::progress::check_progress(&history, plan.scenario.servers, &fault_phase)));
     }
     checks.extend(check_nodes(context, &plan.scenario));
@@ -153,7 +155,7 @@ async fn run_phases(plan: &scenario::Plan, context: &Arc<RunContext>, dir: &Path
     checks.push(("kernels", dataplanes));
     checks.push(("coverage", check_coverage(plan, &faults)));
     let report = Report::from_parts(plan, context, faults, checks);
-    report.save(dir, &lock(&context.history))?;
+    report.save(dir, &context.history.locked())?;
     std::fs::write(dir.join("nodes.txt"), failover::render_log(&context.failover))?;
     Ok(report)
 }
@@ -244,7 +246,7 @@ async fn inject_faults(context: &Arc<RunContext>, schedule: Schedule, plan: &sce
     if let Err(error) = nemesis::process::upgrade_all(&context.cluster).await {
         eprintln!("  failed to upgrade the remaining hosts: {error:#}");
     }
-    std::mem::take(&mut *lock(&fault_records))
+    std::mem::take(&mut *fault_records.locked())
 }
 
 fn print_progress(context: &RunContext, fault_records: &Mutex<Vec<FaultRecord>>) {
@@ -253,7 +255,7 @@ fn print_progress(context: &RunContext, fault_records: &Mutex<Vec<FaultRecord>>)
         "  {:5.0} s: {} operations done, {} faults, {} connections, {} failed",
         context.begun.elapsed().as_secs_f64(),
         context.successful_operations(),
-        lock(fault_records).iter().filter(|fault| fault.skipped.is_none()).count(),
+        fault_records.locked().iter().filter(|fault| fault.skipped.is_none()).count(),
         answered.load(Ordering::Relaxed),
         failed.load(Ordering::Relaxed)
     );
@@ -268,7 +270,7 @@ async fn run_lane(
     fault_phase_end: Instant,
     fault_records: &Mutex<Vec<FaultRecord>>,
 ) {
-    let lacking = |class| missing_classes(plan, &lock(fault_records)).iter().any(|(lacking, _)| *lacking == class);
+    let lacking = |class| missing_classes(plan, &fault_records.locked()).iter().any(|(lacking, _)| *lacking == class);
     for fault in planned.iter().cycle() {
         let overtime = Instant::now() >= fault_phase_end;
         if overtime
@@ -304,7 +306,7 @@ async fn run_lane(
             Err(error) => skipped = Some(format!("{error:#}")),
         }
         let ended = context.begun.elapsed().as_secs_f64();
-        lock(fault_records).push(FaultRecord { kind: fault.kind, begun: started, ended, hosts, skipped });
+        fault_records.locked().push(FaultRecord { kind: fault.kind, begun: started, ended, hosts, skipped });
     }
 }
 
@@ -321,15 +323,17 @@ async fn wait_for_operator(
         let result = ended.context("the workload panicked").flatten();
         return result.map_or_else(|error| Verdict::Unknown(format!("{error:#}")), |()| Verdict::Valid);
     }
-    let message =
-        format!("the operator workload has not finished {timeout:?} after the last fault: {}", lock(&context.occupied));
+    let message = format!(
+        "the operator workload has not finished {timeout:?} after the last fault: {}",
+        context.occupied.locked()
+    );
     Verdict::Broken(vec![Anomaly { kind: "operator-stuck", what: message, operations: Vec::new() }])
 }
 
 /// Waits for the address pool workload to end, and checks its lists.
 async fn wait_for_pools(context: &RunContext, pools: JoinHandle<()>) -> Verdict {
     let has_ended = tokio::time::timeout(OPERATOR_TIMEOUT, pools).await.is_ok();
-    let verdict = validate::pools::check_pools(&lock(&context.pool_snapshots));
+    let verdict = validate::pools::check_pools(&context.pool_snapshots.locked());
     if has_ended || matches!(verdict, Verdict::Broken(_)) {
         return verdict;
     }
@@ -348,7 +352,7 @@ async fn check_recovery(
     let mut checks = Vec::new();
     if let Some(large_service) = large_service {
         let has_ended = tokio::time::timeout(LARGE_SERVICE_TIMEOUT, large_service).await.is_ok();
-        let mut verdict = validate::large_service::check_large_service(&lock(&context.large_service));
+        let mut verdict = validate::large_service::check_large_service(&context.large_service.locked());
         if !has_ended && !matches!(verdict, Verdict::Broken(_)) {
             let what = "the large Service's pods cannot be written after the last fault".to_owned();
             verdict = Verdict::Broken(vec![Anomaly { kind: "large-service-stuck", what, operations: Vec::new() }]);

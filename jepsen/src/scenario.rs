@@ -7,6 +7,7 @@ use crate::nemesis::{PlannedFault, Schedule};
 use std::path::PathBuf;
 use std::time::Duration;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::scenario::*;
 

@@ -2,7 +2,7 @@
 
 use crate::client::pod_manifest;
 use crate::client::{Client, build_service};
-use crate::cluster::{Cluster, POD_PORT, lock};
+use crate::cluster::{Cluster, POD_PORT};
 use crate::history::{Call, Operation};
 use crate::hosts::Host;
 use crate::nemesis::{disk, process};
@@ -12,6 +12,7 @@ use crate::workload::{
     NAMESPACES, RunContext, Worker, dataplane, failover, large_service, lease, lists, pools, registers,
 };
 use anyhow::{Context as _, anyhow, bail, ensure};
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::model::host::stored_report;
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::objects_client::ObjectsClient;
@@ -212,7 +213,7 @@ async fn create_share(context: &RunContext, first: usize, step: usize) -> anyhow
         let (key, value, called) = (registers::name(number), context.next_value(), context.now());
         let object = build_service(registers::NAMESPACE, &key, &value.to_string(), true);
         match client.create(object.into(), None).await {
-            Ok(response) => lock(&context.history).push(Operation {
+            Ok(response) => context.history.locked().push(Operation {
                 process,
                 node: 1,
                 called,

@@ -9,6 +9,7 @@ use crate::v1::{EnrollRequest, EnrollResponse, JoinRequest, JoinResponse, RenewR
 use std::time::Duration;
 use tonic::transport::{Channel, Endpoint};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::enroll::*;
 
@@ -177,8 +178,10 @@ async fn connect(server: &str, transport: &Transport) -> Result<BootstrapClient<
 }
 
 async fn open_channel(server: &str, transport: &Transport) -> Result<Channel, EnrollError> {
-    let connect_error =
-        |error: &dyn std::error::Error| EnrollError::Connect { server: server.to_owned(), why: root_cause(error) };
+    let connect_error = |error: &dyn std::error::Error| EnrollError::Connect {
+        server: server.to_owned(),
+        why: crate::error_chain::root_cause(error),
+    };
     let endpoint = Endpoint::from_shared(format!("http://{server}")).map_err(|error| connect_error(&error))?;
     let endpoint = endpoint.connect_timeout(CONNECT_TIMEOUT).timeout(REQUEST_TIMEOUT);
     transport.connect(endpoint, SERVER_NAME).await.map_err(|error| connect_error(&error))
@@ -186,14 +189,4 @@ async fn open_channel(server: &str, transport: &Transport) -> Result<Channel, En
 
 fn rejection_error(server: &str, status: &tonic::Status) -> EnrollError {
     EnrollError::Refused { server: server.to_owned(), why: status.message().to_owned() }
-}
-
-/// Returns the message of the innermost source of `error`, which is usually the actionable one.
-#[must_use]
-pub fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut innermost = error;
-    while let Some(source) = innermost.source() {
-        innermost = source;
-    }
-    innermost.to_string()
 }

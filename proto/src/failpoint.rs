@@ -4,6 +4,7 @@
 //! `FAIRLEAD_CRASH=NAME:N` aborts the process when it reaches the named [`Point`] for the Nth time. Failpoints exist
 //! only in builds with debug assertions.
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::failpoint::*;
 

@@ -1,8 +1,9 @@
 //! Tracks the blocking calls in progress in this process, so that a daemon can report those that do not return.
 
+use crate::lock::MutexExt as _;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::{Duration, Instant};
 
 /// A call that takes longer than this is reported as hung.
@@ -42,7 +43,7 @@ impl Drop for Call {
 }
 
 fn calls() -> MutexGuard<'static, Calls> {
-    CALLS.lock().unwrap_or_else(PoisonError::into_inner)
+    CALLS.locked()
 }
 
 #[cfg(test)]

@@ -4,16 +4,21 @@
 //! which are the only ones that use tonic. Deliberately injected bugs (the `mutants` feature), failpoints and network
 //! simulation are not available in release builds.
 
+pub mod build_info;
+#[cfg(not(without_compat))]
 mod compat;
 pub mod convert;
 pub mod digest;
 #[cfg(feature = "rpc")]
 pub mod enroll;
+pub mod error_chain;
 pub mod failpoint;
+pub mod fs;
 pub mod hangs;
 #[cfg(feature = "rpc")]
 pub mod host_check;
 pub mod json;
+pub mod lock;
 pub mod manifest;
 pub mod metric;
 pub mod model;
@@ -33,6 +38,7 @@ pub mod trace;
 pub mod view;
 pub mod wire;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::*;
 

@@ -1,5 +1,6 @@
 //! Static metric descriptions: name, type and help text. Each process has one table of them.
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::metric::*;
 

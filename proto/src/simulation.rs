@@ -9,6 +9,7 @@ use std::sync::OnceLock;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::task::JoinHandle;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::simulation::*;
 

@@ -11,6 +11,7 @@ pub use rejection::is_certificate_rejection;
 pub use unverified::unverified_client_config;
 pub use validity::Validity;
 
+use crate::lock::ignore_poison;
 use crate::resolve;
 use crate::simulation::{self, Duplex, Network};
 use crate::token::{JoinToken, hex};
@@ -23,17 +24,15 @@ use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName, UnixTime};
 use rustls::{ClientConfig, DigitallySignedStruct, RootCertStore, SignatureScheme};
 use sha2::{Digest as _, Sha256};
-use std::fs::{File, OpenOptions};
-use std::io::{self, Write as _};
-use std::os::unix::fs::OpenOptionsExt as _;
-use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::io;
+use std::sync::{Arc, RwLock};
 use std::time::Duration;
 use tokio::io::AsyncBufReadExt as _;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::tls::*;
 
@@ -236,7 +235,7 @@ impl Transport {
     /// Replaces the TLS configuration for later connections. Does nothing on a plaintext transport.
     pub fn renew(&self, config: ClientConfig) {
         if let Some(shared_config) = &self.0 {
-            *shared_config.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
+            *ignore_poison(shared_config.write()) = Arc::new(config);
         }
     }
 
@@ -248,7 +247,7 @@ impl Transport {
 
     fn config(&self) -> Option<Arc<ClientConfig>> {
         let shared_config = self.0.as_ref()?;
-        Some(shared_config.read().unwrap_or_else(PoisonError::into_inner).clone())
+        Some(ignore_poison(shared_config.read()).clone())
     }
 
     /// Connects to `endpoint`. With TLS, the server's certificate must be valid for `name`.
@@ -387,38 +386,4 @@ pub fn is_renewal_due(certificate: &str, now_s: i64) -> bool {
 #[must_use]
 pub fn not_after(certificate: &str) -> Option<i64> {
     Validity::of(certificate).map(|validity| validity.not_after)
-}
-
-/// Atomically and durably writes a file that only its owner can access.
-///
-/// # Errors
-/// Returns the IO error, with `path` in its message.
-pub fn write_private(path: &Path, text: &str) -> io::Result<()> {
-    write_private_for(path, text, None)
-}
-
-/// Like [`write_private`], but gives the file to `owner`, a user ID and a group ID, if there is one.
-///
-/// # Errors
-/// Returns the IO error, with `path` in its message.
-pub fn write_private_for(path: &Path, text: &str, owner: Option<(u32, u32)>) -> io::Result<()> {
-    let mut temp_path = path.as_os_str().to_owned();
-    temp_path.push(".new");
-    let temp_path = PathBuf::from(temp_path);
-    let write_atomically = || -> io::Result<()> {
-        // The directory may belong to another user, so never open an existing file, which could be a symbolic link.
-        let _ = std::fs::remove_file(&temp_path);
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temp_path)?;
-        if let Some((user, group)) = owner {
-            std::os::unix::fs::fchown(&file, Some(user), Some(group))?;
-        }
-        file.write_all(text.as_bytes())?;
-        file.sync_all()?;
-        std::fs::rename(&temp_path, path)?;
-        path.parent().map_or(Ok(()), |directory| File::open(directory)?.sync_all())
-    };
-    write_atomically().map_err(|error| {
-        let _ = std::fs::remove_file(&temp_path);
-        io::Error::new(error.kind(), format!("{}: {error}", path.display()))
-    })
 }

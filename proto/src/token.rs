@@ -8,6 +8,7 @@ use sha2::{Digest as _, Sha256};
 use std::fmt;
 use std::str::FromStr;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::token::*;
 

@@ -13,6 +13,7 @@ use tonic::{Request, Status};
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::trace::*;
 

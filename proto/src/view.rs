@@ -15,6 +15,7 @@ use crate::v1::{Endpoint, EndpointRef, NodeDelta, NodeItem, Pod, ServiceEndpoint
 use prost::Message as _;
 use std::collections::BTreeMap;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::view::*;
 

@@ -298,6 +298,8 @@ pub fn own_status(consensus: &Consensus, nodes: &Nodes) -> MemberStatus {
         last_log_index: raft.last_log_index,
         drained: consensus.is_drained(),
         machine_version: MACHINE_VERSION,
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        commit: fairlead_proto::build_info::commit().to_owned(),
         free_bytes: consensus.free_bytes().unwrap_or(0),
         alarms: nodes.own.list(),
         https_address: nodes.addresses.https.clone(),

@@ -5,6 +5,7 @@
 
 pub mod api;
 pub mod cluster;
+#[cfg(not(without_compat))]
 mod compat;
 pub mod config;
 pub mod controller;
@@ -27,5 +28,6 @@ pub use error::ServerError;
 pub use fairlead_server_machine as machine;
 pub use run::{run, run_with};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::*;

@@ -14,6 +14,7 @@ use crate::runtime::alarms::ALARMS;
 use fairlead_proto::metric::{Metric, counter, gauge, histogram, labelled_counter};
 use fairlead_proto::tls;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::metrics::*;
 

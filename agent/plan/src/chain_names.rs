@@ -8,6 +8,7 @@ use data_encoding::BASE32;
 use sha2::{Digest as _, Sha256};
 use std::net::SocketAddr;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::iptables::names::*;
 

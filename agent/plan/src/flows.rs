@@ -15,6 +15,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::flows::*;
 

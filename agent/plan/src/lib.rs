@@ -6,6 +6,7 @@
 
 pub mod chain_names;
 pub mod closing;
+#[cfg(not(without_compat))]
 mod compat;
 pub mod ejection;
 mod eligibility;
@@ -35,5 +36,6 @@ pub use nftables::NftablesPlane;
 pub use plane::compile::{self, Change, Changes, Desired, KernelUpdate, compile};
 pub use plane::{DiffStyle, Plane};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::*;

@@ -13,6 +13,7 @@ use fairlead_proto::view::{EndpointId, EndpointList, NamespacedName, ServiceView
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::release::*;
 

@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::service::*;
 
@@ -292,7 +293,7 @@ fn source_ranges(item: &ServiceItem, family: Family) -> Vec<IpNet> {
 }
 
 pub(crate) fn node_port(item: &ServiceItem, port: &ServicePort) -> Option<u16> {
-    parse_port(port.node_port).filter(|_| matches!(item.r#type.as_str(), "NodePort" | "LoadBalancer"))
+    parse_port(port.node_port).filter(|_| item.has_node_ports())
 }
 
 fn parse_port(port: i32) -> Option<u16> {

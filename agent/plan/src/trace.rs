@@ -11,6 +11,7 @@ use crate::service::Protocol;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::trace::*;
 

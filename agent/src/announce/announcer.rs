@@ -1,4 +1,8 @@
 //! The event loop that feeds the view, the interfaces and the servers' confirmations to the responder and the routes.
+//!
+//! The loop runs at least twice a second while it has an address. After a longer gap, or a suspension of the host,
+//! the node probes again before it answers. All waiting frames are read before any is answered, so that a takeover is
+//! seen first.
 
 use crate::announce::assignments::Assignments;
 use crate::announce::draining::Draining;

@@ -4,19 +4,23 @@ use crate::diagnostics::connectivity::plan::Attempt;
 use crate::diagnostics::inspect::Inspect;
 use crate::kernel::KernelError;
 use crate::kernel::linux::{Ipvs, RouteSocket, in_namespace, sysctl};
+use crate::view::shared::SharedView;
 use crate::workload::container::{self, Container};
 use crate::workload::desired::{self, DesiredPods, SourceStates, Workload};
+use crate::workload::local::LocalWorkloads;
 use crate::workload::replicas::Owners;
+use crate::workload::report::WorkloadReporter;
 use crate::workload::sockets::{Engines, Socket, Sockets};
-use crate::workload::{ScanResult, containers};
+use crate::workload::{ScanResult, WorkloadContext, containers};
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::tasks;
 use fairlead_proto::v1::ReachAnswer;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 /// [`sysctl::is_on`] in a network namespace.
@@ -54,6 +58,21 @@ pub fn desired(words: &SourceStates, node: &str, now_ms: u64) -> DesiredPods {
 /// [`containers::watch_containers`] for an engine's first socket.
 pub async fn run((source, path): (Source, PathBuf), readings: mpsc::Sender<ScanResult>) {
     containers::watch_containers(Socket { source, path, scope: String::new() }, readings).await;
+}
+
+/// [`WorkloadContext`] without a receiver for published ports.
+pub struct Links {
+    pub node: String,
+    pub shared: Arc<SharedView>,
+    pub channel: watch::Receiver<Option<tonic::transport::Channel>>,
+    pub locals: watch::Sender<Option<Arc<LocalWorkloads>>>,
+    pub report: Arc<WorkloadReporter>,
+}
+
+impl From<Links> for WorkloadContext {
+    fn from(Links { node, shared, channel, locals, report }: Links) -> Self {
+        Self { node, shared, channel, locals, report, published: watch::Sender::default() }
+    }
 }
 
 impl Sockets {

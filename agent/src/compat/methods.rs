@@ -235,3 +235,9 @@ impl crate::workload::report::WorkloadReporter {
         Self::take_unsent(self)
     }
 }
+
+// Released with these traits, which newer private fields lack.
+impl std::panic::UnwindSafe for crate::outlier::Ejections {}
+impl std::panic::RefUnwindSafe for crate::outlier::Ejections {}
+impl std::panic::UnwindSafe for crate::sync::certificate::NodeCertificate {}
+impl std::panic::RefUnwindSafe for crate::sync::certificate::NodeCertificate {}

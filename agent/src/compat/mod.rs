@@ -1,4 +1,4 @@
-//! Paths and names of release 0.1.0 that have changed since, kept for programs written against it.
+//! Paths and names of earlier releases that have changed since, kept for programs written against them.
 //!
 //! The modules below mirror the released module tree, and the real modules re-export them as hidden items. Do not use
 //! them in this workspace. `jepsen/tests/released_api` checks that nothing is missing.
@@ -116,10 +116,8 @@ pub mod witness {
 }
 
 pub mod workload {
-    pub use crate::workload::{
-        LocalWorkloadsReceiver as Told, ScanResult as Reading, WorkloadContext as Links,
-        WorkloadController as Workloads,
-    };
+    pub use crate::compat::adapters::Links;
+    pub use crate::workload::{LocalWorkloadsReceiver as Told, ScanResult as Reading, WorkloadController as Workloads};
 
     pub mod container {
         pub use crate::compat::adapters::workload;

@@ -6,13 +6,13 @@ use crate::config::Config;
 use crate::sync::certificate::NodeCertificate;
 use crate::sync::merge_servers;
 use crate::view::records::{push_record, read_optional, take_record};
+use fairlead_proto::fs::AtomicFile;
 use fairlead_proto::hangs;
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::ZoneSettings;
 use fairlead_server_dns::Role;
 use prost::Message as _;
-use std::fs::File;
-use std::io::{self, Write as _};
+use std::io::{self};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -88,10 +88,7 @@ fn write_file(temporary: &Path, content: &ZoneSettings) -> io::Result<()> {
     let mut bytes = MAGIC.to_vec();
     push_record(&mut bytes, &content.encode_to_vec());
     let _call = hangs::track("saving the members for DNS");
-    let mut file = File::create(temporary)?;
-    file.write_all(&bytes)?;
-    file.sync_all()?;
-    std::fs::rename(temporary, temporary.with_file_name(FILE))
+    AtomicFile::with_content(temporary.to_owned(), 0o666, &bytes)?.commit(&temporary.with_file_name(FILE)).map(drop)
 }
 
 #[cfg(test)]

@@ -7,11 +7,11 @@
 
 use super::receiver::{Applied, Receiver};
 use crate::view::records::{push_record, read_optional, take_record};
+use fairlead_proto::fs::AtomicFile;
 use fairlead_proto::hangs;
 use fairlead_proto::v1::{ZoneMessage, ZoneUpdate};
 use fairlead_server_dns::{SharedZone, ZoneData};
 use prost::Message as _;
-use std::fs::File;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -154,11 +154,9 @@ impl Drop for ZoneStore {
 /// Replaces the file with `complete`, and then appends `updates` until their queue closes.
 fn write_file(directory: &Path, complete: Vec<u8>, updates: &mpsc::Receiver<Vec<u8>>) -> io::Result<()> {
     let call = hangs::track(SAVING);
-    let mut file = File::create(directory.join(TEMPORARY_FILE))?;
-    file.write_all(&complete)?;
+    let new = AtomicFile::with_content(directory.join(TEMPORARY_FILE), 0o666, &complete)?;
     drop(complete);
-    file.sync_all()?;
-    std::fs::rename(directory.join(TEMPORARY_FILE), directory.join(FILE))?;
+    let mut file = new.commit(&directory.join(FILE))?;
     drop(call);
     updates.iter().try_for_each(|record| {
         let _call = hangs::track(SAVING);

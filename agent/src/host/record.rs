@@ -5,6 +5,7 @@
 
 use crate::host::forwarding::EnabledForwarding;
 use crate::plan::published::PublishedPort;
+use fairlead_proto::fs::AtomicFile;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, Read as _};
@@ -63,8 +64,8 @@ impl Record {
     /// # Errors
     /// The file cannot be written or renamed.
     pub fn save(&self, directory: &Path) -> io::Result<()> {
-        std::fs::write(directory.join(TEMPORARY_FILE), serde_json::to_vec(self)?)?;
-        std::fs::rename(directory.join(TEMPORARY_FILE), directory.join(FILE))
+        let new = AtomicFile::with_content(directory.join(TEMPORARY_FILE), 0o666, &serde_json::to_vec(self)?)?;
+        new.commit_without_sync(&directory.join(FILE)).map(drop)
     }
 
     /// Deletes the file, if it exists.

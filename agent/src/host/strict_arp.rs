@@ -6,6 +6,7 @@
 
 use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::kernel::linux::sysctl;
+use fairlead_proto::fs::AtomicFile;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
@@ -72,9 +73,8 @@ impl StrictArp {
             if previous.is_empty() {
                 return std::fs::remove_file(&file);
             }
-            let temporary = file.with_extension("tmp");
-            std::fs::write(&temporary, serde_json::to_vec(&previous)?)?;
-            std::fs::rename(temporary, &file)
+            let new = AtomicFile::with_content(file.with_extension("tmp"), 0o666, &serde_json::to_vec(&previous)?)?;
+            new.commit_without_sync(&file).map(drop)
         };
         self.disk.run(write).unwrap_or(Ok(()))
     }

@@ -4,10 +4,11 @@ use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::host::forwarding::Forwarding;
 use crate::kernel::linux::{NetworkWatch, RouteSocket, sysctl};
 use crate::kernel::network::{Network, parse_resolvers};
+use fairlead_proto::lock::MutexExt as _;
 use std::collections::BTreeMap;
 use std::io::{self, Read as _};
 use std::net::IpAddr;
-use std::sync::{LazyLock, Mutex, PoisonError};
+use std::sync::{LazyLock, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -41,7 +42,7 @@ pub fn read_network(socket: &mut RouteSocket) -> io::Result<Network> {
 fn read_resolvers() -> Vec<IpAddr> {
     static DISK: LazyLock<DiskWorker> = LazyLock::new(|| DiskWorker::new("reading resolv.conf".into(), DISK_WAIT));
     static LAST: Mutex<Vec<IpAddr>> = Mutex::new(Vec::new());
-    let last = || LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    let last = || LAST.locked();
     DISK.run(move || {
         let resolvers = read_resolver_files();
         *last() = resolvers;

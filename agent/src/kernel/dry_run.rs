@@ -3,7 +3,8 @@
 use crate::kernel::model::Tables;
 use crate::kernel::{Kernel, KernelError};
 use crate::plan::iptables::{IptablesPlane, Observed, Op};
-use std::sync::{Mutex, PoisonError};
+use fairlead_proto::lock::MutexExt as _;
+use std::sync::Mutex;
 
 /// A [`Kernel`] that applies iptables operations to in-memory tables and does not change the host.
 #[derive(Debug, Default)]
@@ -17,11 +18,11 @@ impl Kernel<IptablesPlane> for DryRun {
     }
 
     fn observe(&self) -> Result<Observed, KernelError> {
-        Ok(self.tables.lock().unwrap_or_else(PoisonError::into_inner).observed.clone())
+        Ok(self.tables.locked().observed.clone())
     }
 
     fn execute(&self, ops: &[Op]) -> Result<(), KernelError> {
-        let mut tables = self.tables.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut tables = self.tables.locked();
         tables.execute(ops)?;
         tables.forgotten.clear();
         Ok(())

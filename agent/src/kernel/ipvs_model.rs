@@ -8,7 +8,8 @@ use crate::kernel::{Kernel, KernelError};
 use crate::plan::Family;
 use crate::plan::ipvs::chain::{self, Table};
 use crate::plan::ipvs::{IpvsPlane, IpvsState, Op, Set};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use fairlead_proto::lock::MutexExt as _;
+use std::sync::Mutex;
 
 /// Executes a batch in order, one operation at a time.
 ///
@@ -123,11 +124,7 @@ pub struct IpvsModel {
 impl IpvsModel {
     /// Modifies the state directly, to simulate a change by another program.
     pub fn tamper(&self, change: impl FnOnce(&mut IpvsState)) {
-        change(&mut self.lock());
-    }
-
-    fn lock(&self) -> MutexGuard<'_, IpvsState> {
-        self.objects.lock().unwrap_or_else(PoisonError::into_inner)
+        change(&mut self.objects.locked());
     }
 }
 
@@ -137,10 +134,10 @@ impl Kernel<IpvsPlane> for IpvsModel {
     }
 
     fn observe(&self) -> Result<IpvsState, KernelError> {
-        Ok(self.lock().clone())
+        Ok(self.objects.locked().clone())
     }
 
     fn execute(&self, ops: &[Op]) -> Result<(), KernelError> {
-        execute(&mut self.lock(), ops)
+        execute(&mut self.objects.locked(), ops)
     }
 }

@@ -16,6 +16,7 @@ pub(crate) mod time_budget;
 use crate::plan::Plane;
 use std::time::Duration;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::kernel::*;
 

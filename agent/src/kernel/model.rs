@@ -6,8 +6,9 @@ use crate::kernel::{Kernel, KernelError};
 use crate::plan::flows::FlowSelector;
 use crate::plan::iptables::observed::ObservedRule;
 use crate::plan::iptables::{FamilyTable, IptablesPlane, Observed, Op};
+use fairlead_proto::lock::MutexExt as _;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 /// In-memory iptables tables.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -103,16 +104,12 @@ impl Model {
     /// Returns a copy of the tables.
     #[must_use]
     pub fn tables(&self) -> Tables {
-        self.lock().clone()
+        self.tables.locked().clone()
     }
 
     /// Modifies the tables directly, to simulate a change by another program.
     pub fn tamper(&self, change: impl FnOnce(&mut Tables)) {
-        change(&mut self.lock());
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Tables> {
-        self.tables.lock().unwrap_or_else(PoisonError::into_inner)
+        change(&mut self.tables.locked());
     }
 }
 
@@ -122,10 +119,10 @@ impl Kernel<IptablesPlane> for Model {
     }
 
     fn observe(&self) -> Result<Observed, KernelError> {
-        Ok(self.lock().observed.clone())
+        Ok(self.tables.locked().observed.clone())
     }
 
     fn execute(&self, ops: &[Op]) -> Result<(), KernelError> {
-        self.lock().execute(ops)
+        self.tables.locked().execute(ops)
     }
 }

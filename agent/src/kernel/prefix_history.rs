@@ -4,7 +4,7 @@
 //! Invariant: a prefix is recorded before its first chain is created, and dropped only after its last chain is deleted.
 
 use crate::plan::ChainNames;
-use fairlead_proto::tls::write_private;
+use fairlead_proto::fs::write_private;
 use std::io;
 use std::path::{Path, PathBuf};
 

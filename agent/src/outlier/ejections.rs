@@ -3,11 +3,12 @@
 use crate::outlier::state::{Change, State};
 use crate::plan::NodeFacts;
 use crate::plan::ejection::eject;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::{Ejection, EjectionReport};
 use fairlead_proto::view::{NamespacedName, NodeView, ServiceView};
 use std::borrow::Cow;
 use std::collections::{BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Instant;
 use tokio::sync::{Notify, watch};
 
@@ -37,7 +38,7 @@ impl Ejections {
     /// Returns up to 1,000 of the ejections that are in the kernel.
     #[must_use]
     pub fn list(&self) -> Vec<Ejection> {
-        lock(&self.0.state).list(Instant::now()).take(MAX_LISTED).collect()
+        self.0.state.locked().list(Instant::now()).take(MAX_LISTED).collect()
     }
 
     /// Follows the Services with `externalTrafficPolicy: Local` for which, on some port and in some family, every
@@ -53,7 +54,7 @@ impl Ejections {
 
     /// Returns the Services that must be planned and compiled again.
     pub(crate) fn take_outdated(&self) -> BTreeSet<NamespacedName> {
-        std::mem::take(&mut lock(&self.0.state).outdated)
+        std::mem::take(&mut self.0.state.locked().outdated)
     }
 
     /// Selects the endpoints to eject for the `changed` Services, or for all if that is `None`.
@@ -63,12 +64,12 @@ impl Ejections {
         changed: Option<impl Iterator<Item = &'a NamespacedName>>,
         facts: &NodeFacts,
     ) {
-        let plan = |name: &NamespacedName| lock(&self.0.state).plan(name, view.services.get(name), facts);
+        let plan = |name: &NamespacedName| self.0.state.locked().plan(name, view.services.get(name), facts);
         if let Some(changed) = changed {
             return changed.for_each(plan);
         }
         let is_deleted = |name: &&NamespacedName| !view.services.contains_key(*name);
-        let deleted: Vec<NamespacedName> = lock(&self.0.state).services().filter(is_deleted).cloned().collect();
+        let deleted: Vec<NamespacedName> = self.0.state.locked().services().filter(is_deleted).cloned().collect();
         view.services.keys().chain(&deleted).for_each(plan);
     }
 
@@ -79,7 +80,7 @@ impl Ejections {
         service: Cow<'a, ServiceView>,
         facts: &NodeFacts,
     ) -> Cow<'a, ServiceView> {
-        match lock(&self.0.state).planned(name) {
+        match self.0.state.locked().planned(name) {
             [] => service,
             ejected => Cow::Owned(eject(&service, ejected, facts)),
         }
@@ -88,7 +89,7 @@ impl Ejections {
     /// Records that the kernel holds everything that was planned.
     pub(crate) fn mark_programmed(&self) {
         let changes = {
-            let mut state = lock(&self.0.state);
+            let mut state = self.0.state.locked();
             if *self.0.failing_locally.borrow() != state.failing_locally {
                 self.0.failing_locally.send_replace(state.failing_locally.clone());
             }
@@ -109,7 +110,7 @@ impl Ejections {
                 }
             }
         }
-        let mut unreported = lock(&self.0.unreported);
+        let mut unreported = self.0.unreported.locked();
         unreported.extend(changes);
         let excess = unreported.len().saturating_sub(MAX_UNREPORTED);
         unreported.drain(..excess);
@@ -122,7 +123,7 @@ impl Ejections {
 
     /// Calls `update` with the state, and wakes the reconciler if a Service is outdated afterwards.
     pub(super) fn update<T>(&self, update: impl FnOnce(&mut State) -> T) -> T {
-        let mut state = lock(&self.0.state);
+        let mut state = self.0.state.locked();
         let was_current = state.outdated.is_empty();
         let result = update(&mut state);
         if was_current && !state.outdated.is_empty() {
@@ -133,7 +134,7 @@ impl Ejections {
 
     /// Passes the oldest unreported changes to `send`, and keeps them if it returns `false`.
     pub(super) fn report(&self, send: impl FnOnce(EjectionReport) -> bool) {
-        let mut unreported = lock(&self.0.unreported);
+        let mut unreported = self.0.unreported.locked();
         let mut report = EjectionReport::default();
         // A report does not order its two lists, so it has only changes of one kind.
         for change in unreported.iter().take(MAX_REPORTED) {
@@ -150,10 +151,6 @@ impl Ejections {
     }
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -163,7 +160,7 @@ mod tests {
         let ejections = Ejections::default();
         let ejected = std::iter::repeat_n(Change::Ejected(Ejection::default()), 101);
         let others = [Change::Readmitted(Ejection::default()), Change::Ejected(Ejection::default())];
-        lock(&ejections.0.unreported).extend(ejected.chain(others));
+        ejections.0.unreported.locked().extend(ejected.chain(others));
         let mut sizes = Vec::new();
         for is_connected in [false, true, true, true, true, true] {
             ejections.report(|report| {

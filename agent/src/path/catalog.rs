@@ -71,7 +71,7 @@ impl Catalog {
                 self.by_address.remove(&address);
             }
         }
-        let item = service.map(ServiceView::item).filter(|item| matches!(&*item.r#type, "NodePort" | "LoadBalancer"));
+        let item = service.map(ServiceView::item).filter(|item| item.has_node_ports());
         let Some(item) = item else { return };
         let addresses: Vec<IpAddr> =
             assignment::from_item(&item).iter().filter_map(|assigned| assigned.ip.parse().ok()).collect();

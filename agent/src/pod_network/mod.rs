@@ -20,6 +20,7 @@ use crate::kernel::KernelError;
 use crate::kernel::linux::in_namespace;
 use crate::kernel::network::Network;
 use crate::view::shared::SharedView;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::model::pod_network::CONDITION;
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::{HostCondition, HostConditionState};
@@ -32,7 +33,7 @@ use serde::{Deserialize, Serialize};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
@@ -81,7 +82,7 @@ impl EngineSettings {
     fn save(settings: Option<&Self>, state_dir: &Path) -> io::Result<()> {
         let path = state_dir.join(SETTINGS_FILE);
         match settings {
-            Some(settings) => fairlead_proto::tls::write_private(&path, &serde_json::to_string(settings)?),
+            Some(settings) => fairlead_proto::fs::write_private(&path, &serde_json::to_string(settings)?),
             None if path.exists() => std::fs::remove_file(path),
             None => Ok(()),
         }
@@ -172,7 +173,7 @@ impl PodNetwork {
             [*self.inputs.node_ip.borrow_and_update()].into_iter().chain(self.options.other_node_ip).collect();
         let (keeper, namespace, wanted) = (self.keeper.clone(), self.options.namespace.clone(), intent.clone());
         let work = move || {
-            let mut keeper = keeper.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut keeper = keeper.locked();
             (keeper.sync(&wanted, &network), keeper.report(&network, &advertised))
         };
         let Ok(Ok((problem, report))) = spawn_blocking(move || in_namespace(namespace.as_deref(), work)).await else {

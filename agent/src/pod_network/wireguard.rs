@@ -37,7 +37,7 @@ pub(super) fn load_or_create_key(state_dir: &Path) -> io::Result<StaticSecret> {
         return Ok(key.into());
     }
     let key: Key = rand::random();
-    fairlead_proto::tls::write_private(&path, &format!("{}\n", BASE64.encode(&key)))?;
+    fairlead_proto::fs::write_private(&path, &format!("{}\n", BASE64.encode(&key)))?;
     Ok(key.into())
 }
 

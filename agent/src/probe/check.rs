@@ -6,6 +6,7 @@ use crate::probe::exec::ExecRunner;
 use crate::probe::http::HttpGet;
 use crate::workload::local::LocalWorkload;
 use crate::workload::spec::extension::Exchange;
+use fairlead_proto::error_chain::root_cause;
 use fairlead_proto::v1::{Container, IntOrString, Probe, int_or_string};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -189,15 +190,6 @@ async fn check_grpc_health(address: IpAddr, port: u16, service: &str) -> ProbeRe
         ServingStatus::Serving => Ok(()),
         other => Err(format!("service unhealthy (responded with {:?})", other.as_str_name())),
     }
-}
-
-/// Returns the message of the innermost error in a source chain.
-pub fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut innermost = error;
-    while let Some(source) = innermost.source() {
-        innermost = source;
-    }
-    innermost.to_string()
 }
 
 #[cfg(test)]

@@ -1,9 +1,10 @@
 //! The `httpGet` probe, with the kubelet's rules for headers, redirects and the response body.
 
 use crate::probe::address::PortMap;
-use crate::probe::check::{ProbeResult, USER_AGENT, connect, root_cause};
+use crate::probe::check::{ProbeResult, USER_AGENT, connect};
 use crate::probe::tls;
 use bytes::Bytes;
+use fairlead_proto::error_chain::root_cause;
 use fairlead_proto::v1::{HttpGetAction, HttpHeader};
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, header};
 use http_body_util::{BodyExt as _, Empty};

@@ -34,6 +34,7 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::probe::*;
 

@@ -3,10 +3,11 @@
 //! Memory is bounded by the number of pods. Every report is resent on a new stream, so none is lost when a stream
 //! breaks.
 
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::PodReadiness;
 use fairlead_proto::view::NamespacedName;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use tokio::sync::Notify;
 
 /// The latest [`PodReadiness`] of each pod, written by the probes and sent by the sync task.
@@ -27,7 +28,7 @@ impl PendingReports {
     /// Records a pod's latest report and marks it unsent, unless it equals the previous one.
     pub fn record(&self, report: PodReadiness) {
         let name = NamespacedName::new(&report.namespace, &report.name);
-        let mut inner = self.lock();
+        let mut inner = self.inner.locked();
         if inner.reports.get(&name).is_some_and(|known| **known == report) {
             return;
         }
@@ -39,14 +40,14 @@ impl PendingReports {
 
     /// Removes a pod's report.
     pub fn remove(&self, name: &NamespacedName) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.locked();
         inner.reports.remove(name);
         inner.unsent.remove(name);
     }
 
     /// Marks every report unsent.
     pub fn resend_all(&self) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.locked();
         inner.unsent = inner.reports.keys().cloned().collect();
         drop(inner);
         self.changed.notify_one();
@@ -55,7 +56,7 @@ impl PendingReports {
     /// Returns up to `limit` unsent reports and marks them sent.
     #[must_use]
     pub fn take_unsent(&self, limit: usize) -> Vec<PodReadiness> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.locked();
         let names: Vec<_> = inner.unsent.iter().take(limit).cloned().collect();
         let reports =
             names.iter().filter_map(|name| inner.reports.get(name).map(|report| (**report).clone())).collect();
@@ -73,10 +74,6 @@ impl PendingReports {
     /// Waits until there may be unsent reports.
     pub async fn changed(&self) {
         self.changed.notified().await;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -8,8 +8,9 @@ use crate::probe::pending_reports::PendingReports;
 use crate::probe::schedule::Schedule;
 use crate::workload::local::LocalWorkload;
 use crate::workload::spec::extension::ProbeKind;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::{Container, Pod, PodReadiness, PodSpec};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -57,7 +58,7 @@ impl PodProber {
     ) -> Self {
         let metadata = pod.metadata.clone().unwrap_or_default();
         let previous = previous.filter(|previous| previous.config.uid == config.uid);
-        let initially_ready = previous.as_ref().and_then(Self::ready).unwrap_or_else(|| has_ready_condition(pod));
+        let initially_ready = previous.as_ref().and_then(Self::ready).unwrap_or_else(|| pod.is_ready());
         let started_at = previous.as_ref().map_or_else(Instant::now, |previous| previous.started_at);
         // This drops the previous prober, so that it cannot overwrite the new one's reports.
         let has_moved = previous.is_some_and(|previous| config.has_moved_from(&previous.config));
@@ -133,7 +134,7 @@ impl PodProber {
         let reporter = self.reporter.clone();
         self.workers.spawn(async move {
             tokio::time::sleep(grace.saturating_sub(since.elapsed())).await;
-            reporter.lock().terminated = true;
+            reporter.inner.locked().terminated = true;
             reporter.report();
         });
     }
@@ -141,7 +142,7 @@ impl PodProber {
     /// Updates the reason why the local workload keeps the pod not ready, and reports the pod if it changed.
     pub fn update_not_ready_reason(&self, local: Option<&LocalWorkload>) {
         let not_ready_reason = self.config.not_ready_reason(local);
-        let mut inner = self.reporter.lock();
+        let mut inner = self.reporter.inner.locked();
         if inner.not_ready_reason == not_ready_reason {
             return;
         }
@@ -152,29 +153,24 @@ impl PodProber {
 
     /// Returns whether all probed containers are ready, or `None` until each has been probed once.
     fn ready(&self) -> Option<bool> {
-        let inner = self.reporter.lock();
+        let inner = self.reporter.inner.locked();
         inner.containers.iter().all(|state| state.probed).then(|| inner.containers.iter().all(|state| state.ready))
     }
 }
 
 impl Drop for PodProber {
     fn drop(&mut self) {
-        self.reporter.lock().stopped = true;
+        self.reporter.inner.locked().stopped = true;
     }
 }
 
 fn has_no_probes(reporter: &PodReporter) -> bool {
-    reporter.lock().containers.is_empty()
+    reporter.inner.locked().containers.is_empty()
 }
 
 /// Returns the containers that count towards readiness, including sidecar init containers.
 fn readiness_containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
     spec.containers.iter().chain(spec.init_containers.iter().filter(|container| container.restart_policy == "Always"))
-}
-
-fn has_ready_condition(pod: &Pod) -> bool {
-    let conditions = pod.status.iter().flat_map(|status| &status.conditions);
-    conditions.into_iter().any(|condition| condition.r#type == "Ready" && condition.status == "True")
 }
 
 /// Combines the states of a pod's containers into its readiness report.
@@ -207,14 +203,10 @@ impl ContainerState {
 }
 
 impl PodReporter {
-    fn lock(&self) -> MutexGuard<'_, ReporterState> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Queues a report of the current state. Holds the lock while doing so, so that an older report cannot overwrite a
     /// newer one.
     fn report(&self) {
-        let inner = self.lock();
+        let inner = self.inner.locked();
         if inner.stopped {
             return;
         }
@@ -313,7 +305,7 @@ impl Worker {
 
     /// Records a probe result and reports the pod. Readiness changes only if `threshold_reached` is set.
     fn record_result(&self, outcome: &ProbeResult, threshold_reached: bool) {
-        let mut inner = self.reporter.lock();
+        let mut inner = self.reporter.inner.locked();
         let Some(state) = inner.containers.get_mut(self.index) else {
             return;
         };
@@ -472,7 +464,7 @@ mod tests {
         assert_eq!(reports.take_unsent(9).len(), 1);
         drop(prober);
         // Simulate a worker that was still running when its prober was dropped.
-        reporter.lock().terminated = true;
+        reporter.inner.locked().terminated = true;
         reporter.report();
         assert_eq!(reports.take_unsent(9), []);
     }

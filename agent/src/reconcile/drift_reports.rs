@@ -1,7 +1,8 @@
 //! Accumulates repaired drift until it is reported to a server. Only the first few names and a total count are stored.
 
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::DriftReport;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use tokio::sync::Notify;
 
 /// Maximum number of names in one report.
@@ -17,7 +18,7 @@ pub struct DriftReports {
 impl DriftReports {
     /// Records `count` repairs, of which `names` describes the first few.
     pub fn record(&self, names: Vec<String>, count: u64) {
-        let mut pending = self.lock();
+        let mut pending = self.pending.locked();
         pending.count += count;
         pending.names.extend(names);
         pending.names.truncate(MAX_NAMES);
@@ -28,12 +29,12 @@ impl DriftReports {
     /// Takes the pending report, or returns `None` if nothing was repaired.
     #[must_use]
     pub fn take(&self) -> Option<DriftReport> {
-        Some(std::mem::take(&mut *self.lock())).filter(|report| report.count > 0)
+        Some(std::mem::take(&mut *self.pending.locked())).filter(|report| report.count > 0)
     }
 
     /// Requeues a report that could not be sent, merging it with any newer repairs.
     pub fn requeue(&self, report: DriftReport) {
-        let mut pending = self.lock();
+        let mut pending = self.pending.locked();
         let newer = std::mem::replace(&mut *pending, report);
         pending.count += newer.count;
         pending.names.extend(newer.names);
@@ -45,10 +46,6 @@ impl DriftReports {
     /// Waits until a report may be pending.
     pub async fn changed(&self) {
         self.changed.notified().await;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, DriftReport> {
-        self.pending.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -37,6 +37,7 @@ use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::reconcile::*;
 

@@ -5,7 +5,8 @@
 //!
 //! Invariant: a liveness check never makes the loop read or change the kernel.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use fairlead_proto::lock::MutexExt as _;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use tokio::sync::{Notify, watch};
 
@@ -47,7 +48,7 @@ impl AgentStatus {
         let mut pongs = self.pongs.subscribe();
         self.ping.notify_one();
         loop {
-            if let Some(since) = self.lock().busy_since {
+            if let Some(since) = self.inner.locked().busy_since {
                 return since.elapsed() < MAX_BUSY_TIME;
             }
             if let Ok(changed) = tokio::time::timeout(BUSY_POLL_INTERVAL, pongs.changed()).await {
@@ -59,7 +60,7 @@ impl AgentStatus {
     /// Returns a human-readable, one-line status.
     #[must_use]
     pub fn status_line(&self) -> String {
-        let inner = self.lock();
+        let inner = self.inner.locked();
         let Some(progress) = inner.progress.as_ref().map(|progress| progress.borrow().clone()) else {
             return "starting".to_owned();
         };
@@ -87,27 +88,23 @@ impl AgentStatus {
 
     /// Marks the loop as busy with work that may block. If it is busy already, the start time is unchanged.
     pub(crate) fn mark_busy(&self) {
-        self.lock().busy_since.get_or_insert_with(Instant::now);
+        self.inner.locked().busy_since.get_or_insert_with(Instant::now);
     }
 
     /// Marks the loop as idle.
     pub(crate) fn mark_idle(&self) {
-        self.lock().busy_since = None;
+        self.inner.locked().busy_since = None;
     }
 
     /// Sets the data plane mode and the progress that the status line shows.
     pub(crate) fn set_dataplane(&self, mode: &'static str, progress: watch::Receiver<Progress>) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.locked();
         (inner.mode, inner.progress) = (mode, Some(progress));
     }
 
     /// Sets the server that the agent is connected to.
     pub(crate) fn set_server(&self, server: Option<String>) {
-        self.lock().server = server;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
+        self.inner.locked().server = server;
     }
 }
 
@@ -165,7 +162,7 @@ mod tests {
     #[tokio::test]
     async fn loop_busy_for_too_long_is_not_alive() {
         let status = AgentStatus::default();
-        status.lock().busy_since = Instant::now().checked_sub(MAX_BUSY_TIME);
+        status.inner.locked().busy_since = Instant::now().checked_sub(MAX_BUSY_TIME);
         status.mark_busy();
         assert!(!status.is_alive().await, "marking it busy again must not reset the start time");
     }

@@ -384,6 +384,7 @@ fn build_greeting(config: &Config, mode: &str, node_ip: IpAddr) -> Greeting {
         node_name: config.node_name.clone(),
         mode: mode.to_owned(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
+        commit: fairlead_proto::build_info::commit().to_owned(),
         node_ips: std::iter::once(node_ip).chain(config.other_node_ip).map(|ip| ip.to_string()).collect(),
         renew_seconds: config.renew_seconds,
         grace_seconds: config.grace_seconds,

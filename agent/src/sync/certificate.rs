@@ -10,13 +10,15 @@ use crate::config::{Config, Security};
 use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::view::store::read_cluster;
 use fairlead_proto::enroll::{self, EnrollError};
-use fairlead_proto::tls::{self, Credentials, TlsError, Transport, Validity, write_private_for};
+use fairlead_proto::fs::write_private_for;
+use fairlead_proto::lock::MutexExt as _;
+use fairlead_proto::tls::{self, Credentials, TlsError, Transport, Validity};
 use fairlead_proto::token::JoinToken;
 use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use tokio_util::sync::CancellationToken;
 
@@ -123,22 +125,22 @@ impl NodeCertificate {
 
     /// Sets the servers to use for renewal.
     pub fn set_servers(&self, servers: Vec<String>) {
-        *self.servers.lock().unwrap_or_else(PoisonError::into_inner) = servers;
+        *self.servers.locked() = servers;
     }
 
     /// Returns the configured servers and those that the cluster advertises.
     #[must_use]
     pub fn servers(&self) -> Vec<String> {
-        self.servers.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.servers.locked().clone()
     }
 
     /// Records the members that the DNS zone stream has named, for the sync stream to try as well.
     pub(crate) fn set_dns_members(&self, members: Vec<String>) {
-        *self.dns_members.lock().unwrap_or_else(PoisonError::into_inner) = members;
+        *self.dns_members.locked() = members;
     }
 
     pub(super) fn dns_members(&self) -> Vec<String> {
-        self.dns_members.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.dns_members.locked().clone()
     }
 
     /// Returns the transport for the certificate that the node has now. Unlike [`Self::transport`], it never joins.
@@ -155,7 +157,7 @@ impl NodeCertificate {
 
     /// Picks a server in round-robin order.
     fn pick_server(&self, round: usize) -> String {
-        let servers = self.servers.lock().unwrap_or_else(PoisonError::into_inner);
+        let servers = self.servers.locked();
         servers.get(round % servers.len().max(1)).cloned().unwrap_or_default()
     }
 
@@ -192,7 +194,7 @@ impl NodeCertificate {
     }
 
     fn warn_of_failed_rejoin(&self, server: &str, error: &CertificateError) {
-        let mut last_warning = self.last_warning.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_warning = self.last_warning.locked();
         if last_warning.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
             *last_warning = Some(Instant::now());
             tracing::warn!(server, %error, "failed to replace the node certificate with the join token; will retry");
@@ -200,7 +202,7 @@ impl NodeCertificate {
     }
 
     async fn join(&self, server: &str, token: &JoinToken) -> Result<Credentials, CertificateError> {
-        let pending_key = || self.pending_key.lock().unwrap_or_else(PoisonError::into_inner);
+        let pending_key = || self.pending_key.locked();
         let new_key = tls::certificate_request(&[])?;
         let (key, request) = pending_key().get_or_insert(new_key).clone();
         let issued = enroll::enroll_node_with_key(server, token, &self.node, key, request).await?;
@@ -244,11 +246,11 @@ impl NodeCertificate {
 
     /// Returns the credentials to connect with.
     fn credentials(&self) -> Option<Credentials> {
-        select(&self.stored.lock().unwrap_or_else(PoisonError::into_inner), now_seconds()).cloned()
+        select(&self.stored.locked(), now_seconds()).cloned()
     }
 
     fn is_renewal_due(&self) -> bool {
-        let stored = self.stored.lock().unwrap_or_else(PoisonError::into_inner);
+        let stored = self.stored.locked();
         let now_s = now_seconds();
         stored.first().is_some_and(|latest| {
             let starts_in = Validity::of(&latest.certificate).map_or(0, |validity| validity.not_before - now_s);
@@ -264,7 +266,7 @@ impl NodeCertificate {
         self.disk.run_async(self.file_writer(issued, previous.clone())).await.unwrap_or(Ok(()))?;
         let to_credentials = |pem: String| Credentials { ca: issued.ca.clone(), certificate: pem.clone(), key: pem };
         let stored = std::iter::once(to_pem(issued)).chain(previous).map(to_credentials).collect();
-        *self.stored.lock().unwrap_or_else(PoisonError::into_inner) = stored;
+        *self.stored.locked() = stored;
         record_expiry_metric(issued);
         Ok(())
     }

@@ -29,6 +29,7 @@ use crate::view::saver::ViewSaver;
 use crate::view::shared::{ClusterFacts, SharedView};
 use crate::view::store::ViewStore;
 use crate::workload::report::WorkloadReporter;
+use fairlead_proto::error_chain::root_cause;
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::tls::is_certificate_rejection;
 use fairlead_proto::v1::{FailoverSupport, Hello, HostReport, Welcome};
@@ -44,6 +45,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::sync::*;
 
@@ -306,15 +308,6 @@ pub fn cluster_facts(configured: &[String], cluster: &Welcome) -> ClusterFacts {
         service_cidrs: cluster.service_cidr.split(',').filter_map(|text| text.trim().parse().ok()).collect(),
         servers: servers.iter().filter_map(|server| server.parse().ok()).collect(),
     }
-}
-
-/// Returns the message of the innermost source of `error`, which is the actionable one.
-pub(crate) fn root_cause(error: &dyn std::error::Error) -> String {
-    let mut cause = error;
-    while let Some(source) = cause.source() {
-        cause = source;
-    }
-    cause.to_string()
 }
 
 fn needs_new_certificate(end: &StreamEnd) -> bool {

@@ -6,10 +6,11 @@ use crate::disk_worker::DISK_WAIT;
 use crate::view::shared::SharedView;
 use crate::view::store::{ViewStore, encode_snapshot};
 use fairlead_proto::hangs;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::{NodeDelta, Welcome};
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// Maximum number of updates that wait for the disk.
 const MAX_QUEUED_UPDATES: usize = 256;
@@ -46,11 +47,11 @@ impl ViewSaver {
     /// Saves the `parts` of an update that has been applied to the view. Without parts, saves a snapshot, which includes
     /// `cluster`. Failures are only logged, so that a full disk does not prevent programming the kernel. Cancel safe.
     pub(crate) async fn save(&self, cluster: &Welcome, parts: Vec<NodeDelta>) {
-        let Some(mut writer) = lock(&self.0).push(cluster, parts) else { return };
+        let Some(mut writer) = self.0.locked().push(cluster, parts) else { return };
         let state = self.0.clone();
         let write = move || {
             loop {
-                let mut state = lock(&state);
+                let mut state = state.locked();
                 let Some(parts) = state.queue.pop_front() else {
                     state.writer = Some(writer);
                     return;
@@ -107,8 +108,4 @@ impl Writer {
         }
         self.last_save_ok = written.is_ok();
     }
-}
-
-fn lock(state: &Mutex<State>) -> MutexGuard<'_, State> {
-    state.lock().unwrap_or_else(PoisonError::into_inner)
 }

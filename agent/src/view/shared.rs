@@ -3,12 +3,13 @@
 //! Invariant: readers see all parts of an update or none. Revision 0 means that there is no view to act on.
 
 use crate::plan::NodeFacts;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::{NodeDelta, Pod};
 use fairlead_proto::view::{FoldError, NamespacedName, NodeView, ViewChanges};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use tokio::sync::watch;
 
 /// A consumer's pending changes may name this many more Services or pods than the view has. Beyond that they become
@@ -98,7 +99,7 @@ impl SharedView {
     /// Returns the revision and digest of the view. The digest is empty if there is no view.
     #[must_use]
     pub fn revision_and_digest(&self) -> (u64, Vec<u8>) {
-        let inner = self.lock();
+        let inner = self.inner.locked();
         (inner.view.revision, if inner.view.revision == 0 { Vec::new() } else { inner.view.digest() })
     }
 
@@ -107,7 +108,7 @@ impl SharedView {
     /// # Errors
     /// Returns [`FoldError`] if a part does not apply. The view is then cleared, and a full one must be requested.
     pub fn apply_update(&self, parts: &[NodeDelta]) -> Result<(), FoldError> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.locked();
         inner.unpublished = true;
         for part in parts {
             match inner.view.fold(part) {
@@ -127,12 +128,12 @@ impl SharedView {
     /// Returns the cluster-wide settings.
     #[must_use]
     pub fn cluster(&self) -> ClusterFacts {
-        self.lock().cluster.clone()
+        self.inner.locked().cluster.clone()
     }
 
     /// Sets the cluster-wide settings, and wakes the reconciler if they changed.
     pub fn set_cluster(&self, cluster: ClusterFacts) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.locked();
         if inner.cluster != cluster {
             inner.cluster = cluster;
             inner.for_rules.all = true;
@@ -144,28 +145,28 @@ impl SharedView {
     /// Returns the facts that the current rules were compiled with, or `None` if they are unchanged since startup.
     #[must_use]
     pub fn facts(&self) -> Option<NodeFacts> {
-        self.lock().facts.clone()
+        self.inner.locked().facts.clone()
     }
 
     /// Publishes the facts that rules are compiled with.
     pub fn set_facts(&self, facts: &NodeFacts) {
-        self.lock().facts = Some(facts.clone());
+        self.inner.locked().facts = Some(facts.clone());
     }
 
     /// Returns the address at which clients reach the agent's DNS listener, or `None` if it has none.
     #[must_use]
     pub fn dns_address(&self) -> Option<SocketAddr> {
-        self.lock().dns_address
+        self.inner.locked().dns_address
     }
 
     /// Publishes the address at which clients reach the agent's DNS listener.
     pub fn set_dns_address(&self, address: Option<SocketAddr>) {
-        self.lock().dns_address = address;
+        self.inner.locked().dns_address = address;
     }
 
     /// Publishes the applied updates and wakes subscribers. Returns the new version number.
     pub fn publish(&self) -> u64 {
-        let mut inner = self.lock();
+        let mut inner = self.inner.locked();
         inner.unpublished = false;
         let local_changed = std::mem::take(&mut inner.local_changed);
         let nodes_changed = std::mem::take(&mut inner.nodes_changed);
@@ -200,13 +201,13 @@ impl SharedView {
 
     /// Calls `read` with the view, holding the lock.
     pub fn with_view<T>(&self, read: impl FnOnce(&NodeView) -> T) -> T {
-        read(&self.lock().view)
+        read(&self.inner.locked().view)
     }
 
     /// Calls `read` with the view and the changes since the last call. Returns `None` if there is no view or an update
     /// is still unpublished.
     pub fn take_for_rules<T>(&self, read: impl FnOnce(&NodeView, ViewChanges) -> T) -> Option<T> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.locked();
         if inner.view.revision == 0 || inner.unpublished {
             return None;
         }
@@ -216,14 +217,14 @@ impl SharedView {
 
     /// Like [`SharedView::take_for_rules`], but for the health checks, which also see unpublished updates.
     pub fn take_for_checks<T>(&self, read: impl FnOnce(&NodeView, ViewChanges) -> T) -> T {
-        let mut inner = self.lock();
+        let mut inner = self.inner.locked();
         let touched = std::mem::take(&mut inner.for_checks);
         read(&inner.view, touched)
     }
 
     /// Like [`SharedView::take_for_checks`], but for the announcer. Returns `None` if there is no view.
     pub fn take_for_announcer<T>(&self, read: impl FnOnce(&NodeView, ViewChanges) -> T) -> Option<T> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.locked();
         if inner.view.revision == 0 {
             return None;
         }
@@ -233,7 +234,7 @@ impl SharedView {
 
     /// Like [`SharedView::take_for_announcer`], but for the path probes.
     pub(crate) fn take_for_paths(&self, read: impl FnOnce(&NodeView, ViewChanges)) {
-        let mut inner = self.lock();
+        let mut inner = self.inner.locked();
         if inner.view.revision > 0 {
             let touched = std::mem::take(&mut inner.for_paths);
             read(&inner.view, touched);
@@ -242,23 +243,19 @@ impl SharedView {
 
     /// Like [`SharedView::take_for_checks`], but for the workload controller.
     pub fn take_for_workloads<T>(&self, read: impl FnOnce(&NodeView, ViewChanges) -> T) -> T {
-        let mut inner = self.lock();
+        let mut inner = self.inner.locked();
         let touched = std::mem::take(&mut inner.for_workloads);
         read(&inner.view, touched)
     }
 
     /// Like [`SharedView::take_for_announcer`], but for the readiness probes.
     pub(crate) fn take_for_readiness<T>(&self, read: impl FnOnce(&NodeView, ViewChanges) -> T) -> Option<T> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.locked();
         if inner.view.revision == 0 {
             return None;
         }
         let touched = std::mem::take(&mut inner.for_probes);
         Some(read(&inner.view, touched))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -7,6 +7,7 @@
 //! snapshot replaces it.
 
 use crate::view::records::{CHECKSUM_BYTES, push_record, read_optional, take_record};
+use fairlead_proto::fs::AtomicFile;
 use fairlead_proto::v1::{NodeDelta, Welcome};
 use fairlead_proto::view::NodeView;
 use nix::errno::Errno;
@@ -159,13 +160,9 @@ impl ViewStore {
     /// Atomically replaces the snapshot and truncates the log. Both are left intact if the new snapshot cannot be
     /// written.
     fn replace_snapshot(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let (path, temporary) = (self.directory.join(SNAPSHOT_FILE), self.directory.join(TEMPORARY_FILE));
-        let mut file = File::create(&temporary)?;
-        file.write_all(bytes)?;
-        file.sync_all()?;
+        let new = AtomicFile::with_content(self.directory.join(TEMPORARY_FILE), 0o666, bytes)?;
         self.log = None;
-        std::fs::rename(&temporary, &path)?;
-        File::open(&self.directory)?.sync_all()?;
+        new.commit(&self.directory.join(SNAPSHOT_FILE))?;
         self.log = Some(File::create(self.directory.join(LOG_FILE))?);
         self.log_bytes = 0;
         self.snapshot_bytes = bytes.len() as u64;

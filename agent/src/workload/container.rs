@@ -8,6 +8,7 @@ use fairlead_proto::v1::PodIp;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::container::*;
 

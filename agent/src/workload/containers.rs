@@ -31,6 +31,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep_until, timeout, timeout_at};
 use tracker::{Inspection, Tracker};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::containers::*;
 

@@ -17,6 +17,7 @@ use fairlead_proto::v1::Pod;
 use fairlead_proto::view::NamespacedName;
 use std::collections::{BTreeMap, BTreeSet};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::desired::*;
 
@@ -101,6 +102,13 @@ pub struct SourceState {
     pub unreadable: Option<(u64, String)>,
 }
 
+/// The meaning of [`SourceState::unreadable`].
+enum LastScan<'a> {
+    Pending,
+    Failed(&'a str),
+    Succeeded,
+}
+
 impl SourceSnapshot {
     /// Turns the last scan into the result for a source that hangs. Unlike one that is gone, it still runs its workloads.
     pub(super) fn while_hung(mut self, error: &str) -> Self {
@@ -120,6 +128,14 @@ impl SourceState {
     #[must_use]
     pub fn disabled() -> Self {
         Self { off: true, ..Self::default() }
+    }
+
+    fn last_scan(&self) -> LastScan<'_> {
+        match &self.unreadable {
+            None => LastScan::Succeeded,
+            Some((_, error)) if error.is_empty() => LastScan::Pending,
+            Some((_, error)) => LastScan::Failed(error),
+        }
     }
 
     /// Records the result of a scan. A failure keeps the previous snapshot.
@@ -265,13 +281,14 @@ impl DesiredPods {
     fn add(&mut self, source: Source, workload: &Workload, sources: &SourceStates, node: &str, now_ms: u64) {
         let origin = workload.origin.as_str();
         let resolved = match &workload.form.unit {
-            None => Ok(ResolvedState { state: workload.state.clone(), run: workload.run.clone(), user: None }),
+            None => Ok(Some(ResolvedState { state: workload.state.clone(), run: workload.run.clone(), user: None })),
             Some(unit) => resolve_unit(unit, sources.get(&Source::Systemd), now_ms),
         };
         let effective = match resolved {
-            Ok(effective) => effective,
-            Err(failure) => {
-                self.problems.extend(failure.map(|message| Problem::new(source, origin, message)));
+            Ok(Some(effective)) => effective,
+            Ok(None) => return self.mark_unknown(source, origin),
+            Err(message) => {
+                self.problems.push(Problem::new(source, origin, message));
                 return self.mark_unknown(source, origin);
             }
         };
@@ -334,22 +351,24 @@ struct ResolvedState {
     user: Option<String>,
 }
 
-/// Looks up the state of the unit that a workload is bound to. `Err(None)` means that the state is not known yet, which
-/// is not a problem to report.
-fn resolve_unit(unit: &str, systemd: Option<&SourceState>, now_ms: u64) -> Result<ResolvedState, Option<String>> {
+/// Looks up the state of the unit that a workload is bound to. Returns `None` if it is not known yet, which is not a
+/// problem to report.
+fn resolve_unit(unit: &str, systemd: Option<&SourceState>, now_ms: u64) -> Result<Option<ResolvedState>, String> {
     let systemd = systemd.filter(|source_state| !source_state.off).ok_or_else(|| {
-        Some(format!("cannot track unit {unit}: start the agent without --systemd off, or remove the `systemd` field"))
+        format!("cannot track unit {unit}: start the agent without --systemd off, or remove the `systemd` field")
     })?;
-    let snapshot = systemd.valid_snapshot(now_ms).filter(|_| systemd.unreadable.is_none());
-    let Some(snapshot) = snapshot else {
-        let error = systemd.unreadable.as_ref().map(|(_, error)| error.as_str()).unwrap_or_default();
-        return Err((!error.is_empty()).then(|| format!("cannot read the state of unit {unit}: {error}")));
+    let snapshot = match systemd.last_scan() {
+        LastScan::Failed(error) => return Err(format!("cannot read the state of unit {unit}: {error}")),
+        LastScan::Pending => None,
+        LastScan::Succeeded => systemd.valid_snapshot(now_ms),
     };
-    let Some(unit) = snapshot.units.get(unit) else {
-        return Ok(ResolvedState { state: WorkloadState::Stopped, run: String::new(), user: None });
-    };
-    let details = unit.details.clone().ok_or(None::<String>)?;
-    Ok(ResolvedState { state: unit.state.clone(), run: details.run, user: Some(details.user) })
+    Ok(snapshot.and_then(|snapshot| match snapshot.units.get(unit) {
+        None => Some(ResolvedState { state: WorkloadState::Stopped, run: String::new(), user: None }),
+        Some(unit) => {
+            let details = unit.details.clone()?;
+            Some(ResolvedState { state: unit.state.clone(), run: details.run, user: Some(details.user) })
+        }
+    }))
 }
 
 /// Computes the desired pods of `node` from the state of all sources at `now_ms`. `owners` keeps the names of replicas

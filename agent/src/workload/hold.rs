@@ -33,6 +33,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::hold::*;
 
@@ -78,11 +79,7 @@ impl Transition {
         let run = metadata
             .and_then(|metadata| WorkloadAnnotations::parse(&metadata.annotations))
             .map(|annotations| annotations.run);
-        let conditions = pod.and_then(|pod| pod.status.as_ref()).map(|status| status.conditions.as_slice());
-        let is_ready = conditions
-            .unwrap_or_default()
-            .iter()
-            .any(|condition| condition.r#type == "Ready" && condition.status == "True");
+        let is_ready = pod.is_some_and(|pod| pod.is_ready());
         match self {
             Self::Stop => metadata.is_none() || is_marked,
             Self::Start => !is_marked && is_ready && run == Some(current_run),

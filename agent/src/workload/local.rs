@@ -12,6 +12,7 @@ use fairlead_proto::v1::{Container, Pod, Probe};
 use fairlead_proto::view::NamespacedName;
 use std::collections::{BTreeMap, BTreeSet};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::local::*;
 

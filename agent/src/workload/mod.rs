@@ -52,6 +52,7 @@ use tonic::transport::Channel;
 use unit_name::Aliases;
 use write::PodWriter;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::*;
 
@@ -144,7 +145,8 @@ impl WorkloadController {
     ///
     /// # Errors
     /// Returns an error if too many container sockets are configured.
-    pub fn new(settings: Settings, context: WorkloadContext) -> Result<Self, String> {
+    pub fn new(settings: Settings, context: impl Into<WorkloadContext>) -> Result<Self, String> {
+        let context = context.into();
         let dir_is_explicit = settings.dir.is_some();
         let mut sources: SourceStates = Source::ALL.map(|source| (source, SourceState::disabled())).into();
         sources.insert(Source::File, SourceState::pending(0, dir_is_explicit));

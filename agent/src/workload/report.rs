@@ -3,11 +3,13 @@
 //! The latest report is sent once per stream. Each new problem is also queued as an Event.
 
 use crate::workload::desired::{DesiredPods, WorkloadState};
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::WorkloadReport;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use tokio::sync::Notify;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::report::*;
 
@@ -40,7 +42,7 @@ impl WorkloadReporter {
         }
         let stopped = desired.pods.values().filter(|desired_pod| desired_pod.state == WorkloadState::Stopped).count();
         let problems: BTreeSet<String> = problems.into_iter().collect();
-        let mut inner = self.lock();
+        let mut inner = self.inner.locked();
         let new_problems: Vec<String> = problems.difference(&inner.problems).cloned().collect();
         for problem in new_problems {
             tracing::warn!(problem, "found a problem with a workload on this host");
@@ -65,23 +67,23 @@ impl WorkloadReporter {
 
     /// Removes and returns the oldest queued Event.
     pub fn pop_event(&self) -> Option<String> {
-        self.lock().events.pop_front()
+        self.inner.locked().events.pop_front()
     }
 
     /// Returns an Event that could not be sent to the front of the queue.
     pub fn requeue_event(&self, event: String) {
-        self.lock().events.push_front(event);
+        self.inner.locked().events.push_front(event);
     }
 
     /// Marks the report as unsent, so that a new stream sends it again.
     pub fn resend(&self) {
-        self.lock().is_sent = false;
+        self.inner.locked().is_sent = false;
         self.changed.notify_one();
     }
 
     /// Returns the report if it has not been sent yet, and marks it sent.
     pub fn take_unsent(&self) -> Option<WorkloadReport> {
-        let mut inner = self.lock();
+        let mut inner = self.inner.locked();
         let unsent = inner.latest.clone().filter(|_| !inner.is_sent);
         inner.is_sent = true;
         unsent
@@ -90,10 +92,6 @@ impl WorkloadReporter {
     /// Waits until there may be an unsent report.
     pub async fn changed(&self) {
         self.changed.notified().await;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Inner> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

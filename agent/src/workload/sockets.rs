@@ -157,7 +157,8 @@ impl Engines {
 mod tests {
     use super::*;
     use crate::plan::service::Protocol;
-    use crate::workload::desired::{AbsenceReason, UNREADABLE_GRACE_MS, desired};
+    use crate::workload::desired::{AbsenceReason, UNREADABLE_GRACE_MS, desired_pods};
+    use crate::workload::replicas::Owners;
 
     const ROOTFUL: &str = "/nonexistent/podman.sock";
     const ROOTLESS: &str = "/nonexistent/1000/podman.sock";
@@ -195,7 +196,7 @@ mod tests {
         engines.state_mut(Source::Podman, ROOTLESS).unwrap().record_scan(Err("no socket".into()), 0);
         let reasons_at = |now| {
             let states = [(Source::Podman, engines.merged(Source::Podman, now))].into();
-            let desired = desired(&states, "n1", now);
+            let desired = desired_pods(&states, "n1", now, &Owners::default());
             assert_eq!(desired.problems[0].to_string(), "podman: can't be read: no socket");
             ["web".to_owned(), format!("web@{ROOTLESS}")].map(|origin| desired.absence_reason(Source::Podman, &origin))
         };

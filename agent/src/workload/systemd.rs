@@ -7,6 +7,7 @@ use zbus::message::Type;
 use zbus::zvariant::{OwnedObjectPath, OwnedValue, Value};
 use zbus::{Connection, MatchRule, MessageStream};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::systemd::*;
 

@@ -11,10 +11,11 @@ use crate::workload::systemd::{Bus, Systemd, SystemdError, UNIT_INTERFACE};
 use crate::workload::unit_name::{self, Aliases};
 use data_encoding::HEXLOWER;
 use fairlead_proto::hangs;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::model::workload::Source;
 use scanner::UnitScanner;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
@@ -22,6 +23,7 @@ use tokio_stream::StreamExt as _;
 use zbus::MessageStream;
 use zbus::zvariant::{OwnedObjectPath, OwnedValue};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::units::*;
 
@@ -66,16 +68,12 @@ struct PendingChanges {
 }
 
 impl ChangeBuffer {
-    fn lock(&self) -> MutexGuard<'_, PendingChanges> {
-        self.inner.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn take(&self) -> PendingChanges {
-        std::mem::take(&mut *self.lock())
+        std::mem::take(&mut *self.inner.locked())
     }
 
     fn update(&self, change: impl FnOnce(&mut PendingChanges)) {
-        change(&mut self.lock());
+        change(&mut self.inner.locked());
         self.changed.notify_one();
     }
 

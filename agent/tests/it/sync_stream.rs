@@ -206,8 +206,8 @@ async fn programs_updates_while_the_state_directory_hangs_and_saves_them_later()
     let agent = Agent::start(&[&address], state.path());
     let mut stream = accept_stream(&mut streams).await;
     // Opening a FIFO blocks until it has a reader.
-    let temporary = state.path().join("view.tmp");
-    nix::unistd::mkfifo(&temporary, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let (log, fifo) = (state.path().join("deltas"), state.path().join("fifo"));
+    nix::unistd::mkfifo(&log, nix::sys::stat::Mode::S_IRWXU).unwrap();
     stream.send_welcome().await;
     stream.send_delta(view.to_delta()).await;
     assert_eq!(stream.next_applied().await, 7);
@@ -215,7 +215,9 @@ async fn programs_updates_while_the_state_directory_hangs_and_saves_them_later()
     assert_eq!(stream.next_applied().await, 8);
     assert!(hangs::older_than(Duration::ZERO).iter().any(|call| call.contains("saving the view")));
 
-    std::fs::read(&temporary).unwrap();
+    std::fs::rename(&log, &fifo).unwrap();
+    let mut file = std::fs::File::create(&log).unwrap();
+    std::thread::spawn(move || std::io::copy(&mut std::fs::File::open(fifo)?, &mut file));
     let saved_revision = || {
         let copy = tempfile::tempdir().unwrap();
         for name in ["view", "deltas"] {

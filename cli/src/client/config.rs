@@ -10,12 +10,12 @@ use crate::client::failure::Failure;
 use crate::client::output::to_yaml_string;
 use crate::options::read_small_file;
 use data_encoding::BASE64;
+use fairlead_proto::fs::AtomicFile;
 use fairlead_proto::manifest::{self, ManifestError};
 use fairlead_proto::tls::Credentials;
 use fairlead_proto::token::UserToken;
 use serde::Deserialize;
 use serde_json::{Value, json};
-use std::io::Write as _;
 use std::path::Path;
 
 /// Server address used when none is configured.
@@ -365,27 +365,11 @@ fn invalid_config_error(path: &Path, problem: &str) -> Failure {
 /// # Errors
 /// Fails if the file cannot be written. The error names the path.
 pub fn write_value(path: &Path, value: &Value) -> Result<(), Failure> {
-    use std::os::unix::fs::OpenOptionsExt as _;
-    let write_error = |error: std::io::Error| {
+    let temporary = path.with_added_extension(format!("{}.new", std::process::id()));
+    let new = AtomicFile::with_content(temporary, 0o600, to_yaml_string(value)?.as_bytes());
+    new.and_then(|new| new.commit(path)).map(drop).map_err(|error| {
         Failure::local(format!("failed to write the client configuration {}: {error}", path.display()))
-    };
-    let mut temp_path = path.as_os_str().to_owned();
-    temp_path.push(format!(".{}.new", std::process::id()));
-    let mut file = std::fs::OpenOptions::new()
-        .write(true)
-        .create(true)
-        .truncate(true)
-        .mode(0o600)
-        .open(&temp_path)
-        .map_err(write_error)?;
-    let result = file
-        .write_all(to_yaml_string(value)?.as_bytes())
-        .and_then(|()| file.sync_all())
-        .and_then(|()| std::fs::rename(&temp_path, path));
-    if result.is_err() {
-        let _ = std::fs::remove_file(&temp_path);
-    }
-    result.map_err(write_error)
+    })
 }
 
 /// Builds a client configuration with one context, `dev`, that connects to `servers` in plaintext.

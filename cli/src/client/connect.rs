@@ -8,6 +8,7 @@ use crate::client::known_servers::KnownServers;
 use crate::client::member_cache::MemberCache;
 use crate::client::retry::{ATTEMPT_TIMEOUT, Attempt, RequestKind};
 use fairlead_proto::MAX_MESSAGE_BYTES;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::tls::Transport;
 use fairlead_proto::token::UserToken;
 use fairlead_proto::v1::access_client::AccessClient;
@@ -23,7 +24,7 @@ use fairlead_proto::v1::{
 use jiff::Timestamp;
 use std::ops::Range;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::Instant;
@@ -332,7 +333,7 @@ impl ServerPool {
                 known.observe(response.metadata(), true);
             }
         });
-        *self.members_task.lock().unwrap_or_else(PoisonError::into_inner) = task;
+        *self.members_task.locked() = task;
     }
 
     /// Makes the next server the current one, after a failed attempt or an interrupted stream.

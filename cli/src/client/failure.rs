@@ -5,7 +5,7 @@
 //! Invariant: an unknown outcome is always reported as unknown, with exit code 3.
 
 use crate::console::escape_line;
-pub use fairlead_proto::enroll::root_cause;
+use fairlead_proto::error_chain::root_cause;
 use fairlead_proto::v1::Problem;
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet};

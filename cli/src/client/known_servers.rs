@@ -3,7 +3,8 @@
 //! Invariant: a learned server gets no request until it has shown that it belongs to the cluster that named it.
 
 use crate::client::member_cache::{MemberCache, Membership};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use fairlead_proto::lock::MutexExt as _;
+use std::sync::{Arc, Mutex};
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 
@@ -57,18 +58,18 @@ impl KnownServers {
     }
 
     pub fn count(&self) -> usize {
-        self.lock().servers.len()
+        self.current.locked().servers.len()
     }
 
     /// Returns the server at `index`, counting around the list, which may have shrunk.
     pub fn get(&self, index: usize) -> Option<Arc<Server>> {
-        let servers = &self.lock().servers;
+        let servers = &self.current.locked().servers;
         servers.get(index % servers.len().max(1)).cloned()
     }
 
     /// Returns the members that are not configured.
     pub fn learned(&self) -> Membership {
-        self.lock().learned.clone()
+        self.current.locked().learned.clone()
     }
 
     /// Adopts and saves the members in a response's headers. A server that could not serve the request may be behind,
@@ -83,7 +84,7 @@ impl KnownServers {
     /// Returns whether anything changed. A member that stays keeps its connection.
     fn replace_learned(&self, mut learned: Membership) -> bool {
         learned.members.retain(|address| !self.configured.contains(address));
-        let mut current = self.lock();
+        let mut current = self.current.locked();
         if current.learned == learned {
             return false;
         }
@@ -97,10 +98,6 @@ impl KnownServers {
         }
         current.learned = learned;
         true
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Current> {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

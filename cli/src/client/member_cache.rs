@@ -4,6 +4,7 @@
 
 use crate::client::config::parse_address;
 use crate::options::read_small_file;
+use fairlead_proto::fs::AtomicFile;
 use fairlead_server::api::member_headers::{CLUSTER_ID_HEADER, MEMBERS_HEADER};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -94,9 +95,9 @@ impl MemberCache {
 
     fn save(&self, membership: &Membership) -> io::Result<()> {
         std::fs::create_dir_all(&self.directory)?;
-        let file = tempfile::NamedTempFile::new_in(&self.directory)?;
-        std::fs::write(file.path(), serde_json::to_vec(membership)?)?;
-        file.persist(&self.path)?;
+        let temporary = self.path.with_added_extension(format!("{}.new", std::process::id()));
+        AtomicFile::with_content(temporary, 0o600, &serde_json::to_vec(membership)?)?
+            .commit_without_sync(&self.path)?;
         let others = std::fs::read_dir(&self.directory)?.flatten().map(|entry| entry.path());
         let others = others.filter(|path| *path != self.path && path.to_string_lossy().ends_with(FILE_SUFFIX));
         let by_age: BTreeSet<_> =

@@ -5,15 +5,14 @@
 
 mod bearer;
 mod changes;
-mod check;
 mod columns;
 mod config;
 mod connect;
 mod connectivity_matrix;
+mod diagnosis;
 mod failure;
 mod fetch;
 mod files;
-mod findings;
 #[cfg(test)]
 mod fuzz;
 mod jsonpath;
@@ -21,7 +20,6 @@ mod kinds;
 mod known_servers;
 mod member_cache;
 mod output;
-mod paths;
 mod programmed;
 mod progress;
 mod retry;
@@ -33,7 +31,6 @@ mod targets;
 mod ui;
 mod unserved;
 mod verbs;
-mod why;
 
 use crate::console;
 use crate::options::GlobalOptions;

@@ -8,6 +8,7 @@ use crate::client::connect::{CONNECT_TIMEOUT, InterceptedChannel, NO_TIMEOUT, Se
 use crate::client::failure::{self, CERTIFICATE_REJECTED, Failure};
 use crate::client::known_servers::Server;
 use crate::client::member_cache::Membership;
+use fairlead_proto::error_chain::root_cause;
 use fairlead_proto::tls::SERVER_NAME;
 use fairlead_proto::v1::access_client::AccessClient;
 use fairlead_proto::v1::{CanIRequest, RequestId};
@@ -282,7 +283,7 @@ impl ServerPool {
             .http2_keep_alive_interval(Duration::from_secs(10))
             .keep_alive_timeout(Duration::from_secs(5));
         let channel = self.transport.connect(endpoint, SERVER_NAME).await.map_err(|error| {
-            let cause = failure::root_cause(&error);
+            let cause = root_cause(&error);
             if cause.contains("refused") {
                 format!("The connection to the server {address} was refused - did you specify the right host or port?")
             } else {

@@ -80,7 +80,7 @@ pub struct AgentArgs {
     /// Test Service paths through this and other nodes with TCP handshakes that no application sees [default: on]
     #[arg(long, env = "FAIRLEAD_PATH_PROBES")]
     path_probes: Option<PathProbes>,
-    /// ARP or NDP frames per second and interface that announce or probe LoadBalancer addresses, from 5 to 10000
+    /// ARP or NDP frames per second and IP family that announce or probe LoadBalancer addresses, from 5 to 10000
     /// [default: 40]
     #[arg(long, env = "FAIRLEAD_ANNOUNCE_RATE", value_name = "NUMBER")]
     announce_rate: Option<u32>,

@@ -1,8 +1,9 @@
 //! Writes and removes files so that an interruption leaves the old state or the new one.
 
-use std::fs::{self, File, OpenOptions, Permissions};
+use fairlead_proto::fs::AtomicFile;
+use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, fchown};
+use std::os::unix::fs::{PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 /// Creates or replaces a file atomically. Unprivileged daemons must be able to read it, whatever the umask.
@@ -12,20 +13,12 @@ pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
 
 /// Like [`replace`], with a mode and optionally a group ID.
 pub fn replace_with(path: &Path, mut content: impl Read, mode: u32, group: Option<u32>) -> io::Result<()> {
-    let directory = path.parent().unwrap_or(path);
-    create_directory(directory)?;
-    let temporary = temporary_path(path);
-    let mut write = || {
-        remove_if_present(&temporary)?;
-        let mut file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(&temporary)?;
-        fchown(&file, None, group)?;
-        file.set_permissions(Permissions::from_mode(mode))?;
-        io::copy(&mut content, &mut file)?;
-        file.sync_all()?;
-        fs::rename(&temporary, path)
-    };
-    write().inspect_err(|_| drop(fs::remove_file(&temporary)))?;
-    File::open(directory)?.sync_all()
+    create_directory(path.parent().unwrap_or(path))?;
+    let new = AtomicFile::create(temporary_path(path), 0o600)?;
+    fchown(new.file(), None, group)?;
+    new.file().set_permissions(Permissions::from_mode(mode))?;
+    io::copy(&mut content, &mut new.file())?;
+    new.commit(path).map(drop)
 }
 
 /// Returns the file that an interrupted [`replace`] can leave behind.

@@ -6,6 +6,7 @@
 use crate::telemetry::connector::Connector;
 use crate::telemetry::otlp_config::{ExporterConfig, Protocol};
 use bytes::Bytes;
+use fairlead_proto::error_chain::root_cause;
 use flate2::write::GzEncoder;
 use http::{HeaderValue, header};
 use http_body_util::{BodyExt as _, Full, Limited};
@@ -111,8 +112,7 @@ struct SendError {
 
 impl SendError {
     fn from_transport(error: &(dyn Error + 'static)) -> Self {
-        let root_cause = std::iter::successors(Some(error), |&error| error.source()).last().unwrap_or(error);
-        Self { message: root_cause.to_string(), is_transient: true }
+        Self { message: root_cause(error), is_transient: true }
     }
 }
 

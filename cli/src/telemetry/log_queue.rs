@@ -4,8 +4,10 @@
 
 use crate::console;
 use fairlead_proto::hangs;
+use fairlead_proto::lock::MutexExt as _;
+use fairlead_proto::lock::ignore_poison;
 use std::io::{self, Write};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, OnceLock};
 use std::time::Duration;
 
 /// Maximum size of the events that wait to be written.
@@ -70,7 +72,7 @@ impl LogQueue {
     }
 
     fn push(&self, event: &[u8]) {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         if state.bytes.len() < MAX_QUEUED_BYTES {
             state.bytes.extend_from_slice(event);
             self.changed.notify_all();
@@ -82,13 +84,15 @@ impl LogQueue {
     /// Returns whether everything was written within `timeout`.
     fn flush(&self, timeout: Duration) -> bool {
         let is_pending = |state: &mut State| state.is_writing || !state.bytes.is_empty();
-        self.changed.wait_timeout_while(self.lock(), timeout, is_pending).is_ok_and(|(_, wait)| !wait.timed_out())
+        self.changed
+            .wait_timeout_while(self.state.locked(), timeout, is_pending)
+            .is_ok_and(|(_, wait)| !wait.timed_out())
     }
 
     fn copy_to(&self, mut output: impl Write) {
         loop {
-            let state = self.changed.wait_while(self.lock(), |state| state.bytes.is_empty());
-            let mut state = state.unwrap_or_else(PoisonError::into_inner);
+            let state = self.changed.wait_while(self.state.locked(), |state| state.bytes.is_empty());
+            let mut state = ignore_poison(state);
             let State { bytes, dropped, .. } =
                 std::mem::replace(&mut *state, State { is_writing: true, ..State::default() });
             drop(state);
@@ -100,13 +104,9 @@ impl LogQueue {
                 let _call = hangs::track("writing the log to standard error");
                 let _ = output.write_all(line);
             }
-            self.lock().is_writing = false;
+            self.state.locked().is_writing = false;
             self.changed.notify_all();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -122,7 +122,7 @@ mod tests {
         let count = 3 * MAX_QUEUED_BYTES / 1_000;
         (0..count).for_each(|number| queue.push(format!("{number:0999}\n").as_bytes()));
         assert!(!queue.flush(Duration::from_millis(100)));
-        assert!(queue.lock().bytes.len() < MAX_QUEUED_BYTES + 1_000);
+        assert!(queue.state.locked().bytes.len() < MAX_QUEUED_BYTES + 1_000);
 
         let read = std::thread::spawn(move || {
             let lines = BufReader::new(reader).lines().map(Result::unwrap).take_while(|line| line != "end");

@@ -131,7 +131,7 @@ impl Clock {
     }
 
     fn set(&self, offset: &str) {
-        tls::write_private(&self.0, offset).unwrap();
+        fairlead_proto::fs::write_private(&self.0, offset).unwrap();
     }
 
     fn env(&self) -> Vec<(String, String)> {

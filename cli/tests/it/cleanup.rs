@@ -4,6 +4,7 @@
 //! a network namespace. Requires root, iproute2, iptables, nftables and setpriv (util-linux), and fails without them.
 
 use crate::common::{FAIRLEAD, Process, eventually, free_port, install_for_other_users, run, service, text};
+use fairlead_testkit::namespace::Namespaces;
 use nix::sys::signal::Signal;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::PathBuf;
@@ -12,11 +13,12 @@ use std::time::Duration;
 
 /// The ID of an unprivileged user.
 const USER: &str = "64321";
+const HOST: &str = "host";
 const CAPABILITIES: &str = "-all,+net_admin,+net_raw,+net_bind_service";
 
 /// A network namespace with a server, third-party rules, and a directory that [`USER`] can read.
 struct Host {
-    netns: String,
+    namespaces: Namespaces,
     dir: tempfile::TempDir,
     program: PathBuf,
     server: String,
@@ -25,22 +27,16 @@ struct Host {
 
 impl Host {
     fn start(name: &str) -> Self {
-        assert!(nix::unistd::geteuid().is_root(), "creating a network namespace requires root; run `sudo make test`");
-        let netns = format!("flcl{name}{}", std::process::id());
+        let namespaces = Namespaces::new(name);
+        namespaces.add(HOST).unwrap();
+        let netns = namespaces.name(HOST);
         let dir = tempfile::tempdir().unwrap();
         std::fs::set_permissions(dir.path(), std::fs::Permissions::from_mode(0o755)).unwrap();
         let program = install_for_other_users(dir.path());
         let state = dir.path().join("state");
         std::fs::create_dir(&state).unwrap();
         std::os::unix::fs::chown(&state, USER.parse().ok(), USER.parse().ok()).unwrap();
-        let run_line = |line: &str| {
-            let mut words = line.split(' ');
-            let output = Command::new(words.next().unwrap()).args(words).output().unwrap();
-            assert!(output.status.success(), "{line}: {}", text(&output.stderr));
-        };
-        run_line(&format!("ip netns add {netns}"));
         for foreign in [
-            "ip link set lo up",
             "ip addr add 192.0.2.77/32 dev lo",
             "ip route add 203.0.113.0/24 dev lo",
             "nft add table ip foreign",
@@ -55,7 +51,7 @@ impl Host {
             "ip6tables -t filter -N FOREIGN",
             "ip6tables -t mangle -N FOREIGN",
         ] {
-            run_line(&format!("ip netns exec {netns} {foreign}"));
+            namespaces.run(HOST, foreign).unwrap();
         }
         let server = format!("127.0.0.1:{}", free_port());
         let mut command = Command::new("ip");
@@ -76,7 +72,7 @@ impl Host {
         }
         command.arg("--data-dir").arg(dir.path().join("server"));
         let process = Process::start(&mut command, dir.path().join("server.log"));
-        let host = Self { netns, dir, program, server, _process: process };
+        let host = Self { namespaces, dir, program, server, _process: process };
         eventually("the server is ready", || {
             host.run_client(&["get", "namespaces"], "").status.success().then_some(())
         });
@@ -84,9 +80,7 @@ impl Host {
     }
 
     fn command_in_netns(&self, program: &str) -> Command {
-        let mut command = Command::new("ip");
-        command.args(["netns", "exec", &self.netns, program]);
-        command
+        self.namespaces.command(HOST, program)
     }
 
     fn run_client(&self, args: &[&str], input: &str) -> Output {
@@ -129,12 +123,6 @@ impl Host {
             }));
         }
         lines
-    }
-}
-
-impl Drop for Host {
-    fn drop(&mut self) {
-        let _ = Command::new("ip").args(["netns", "del", &self.netns]).output();
     }
 }
 

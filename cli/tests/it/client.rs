@@ -478,7 +478,8 @@ async fn simple_commands_print_expected_output() {
         let output = fairlead(&[&mock], args, "").await;
         assert_eq!((output.code, output.stdout.as_str()), (0, expected), "{args:?}: {output:?}");
     };
-    ok(&["version"], concat!("Client Version: v", env!("CARGO_PKG_VERSION"), "\nServer Version: v0.1.0\n")).await;
+    let client = concat!("Client Version: v", env!("CARGO_PKG_VERSION"), "\nClient Commit: ", env!("FAIRLEAD_COMMIT"));
+    ok(&["version"], &format!("{client}\nServer Version: v0.1.0\n")).await;
     ok(&["create", "namespace", "team"], "namespace/team created\n").await;
     ok(&["create", "service", "clusterip", "s", "--tcp=80:8080", "--dry-run=client"], "service/s created (dry run)\n")
         .await;

@@ -1,13 +1,12 @@
 //! Test harness that runs the real binary on loopback, with free ports and temporary directories.
 
-use nix::sys::signal::Signal;
-use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Output, Stdio};
+use std::process::{Command, Output, Stdio};
 use std::time::{Duration, Instant};
 
 pub use fairlead_testkit::free_port;
+pub use fairlead_testkit::process::Process;
 
 /// The binary under test.
 pub const FAIRLEAD: &str = env!("CARGO_BIN_EXE_fairlead");
@@ -26,62 +25,6 @@ pub fn install_for_other_users(dir: &Path) -> PathBuf {
         }
     }
     dir.join("fairlead")
-}
-
-/// A child process that is killed on drop.
-pub struct Process {
-    child: Child,
-    /// The file that receives its stdout and stderr.
-    pub log: PathBuf,
-}
-
-impl Process {
-    /// Spawns `command` and appends its output to `log`.
-    pub fn start(command: &mut Command, log: PathBuf) -> Self {
-        let file = std::fs::OpenOptions::new().create(true).append(true).open(&log).unwrap();
-        let child = command.stdin(Stdio::null()).stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap();
-        Self { child, log }
-    }
-
-    /// Sends SIGKILL and waits for the process to exit.
-    pub fn kill_9(&mut self) {
-        let _ = self.child.kill();
-        let _ = self.child.wait();
-    }
-
-    /// Sends `signal` to the process. After SIGSTOP, waits until all of its threads have stopped: on a busy machine they
-    /// can still answer requests after `kill` has returned.
-    pub fn signal(&self, signal: Signal) {
-        let pid = nix::unistd::Pid::from_raw(i32::try_from(self.child.id()).unwrap());
-        nix::sys::signal::kill(pid, signal).unwrap();
-        if signal == Signal::SIGSTOP {
-            let status = waitid(Id::Pid(pid), WaitPidFlag::WSTOPPED | WaitPidFlag::WEXITED | WaitPidFlag::WNOWAIT);
-            assert_eq!(status, Ok(WaitStatus::Stopped(pid, signal)), "{}", self.output());
-        }
-    }
-
-    /// Waits up to `timeout` for the process to exit. Returns `None` if it is still running.
-    pub fn wait(&mut self, timeout: Duration) -> Option<std::process::ExitStatus> {
-        let deadline = Instant::now() + timeout;
-        while Instant::now() < deadline {
-            if let Some(status) = self.child.try_wait().unwrap() {
-                return Some(status);
-            }
-            std::thread::sleep(Duration::from_millis(20));
-        }
-        None
-    }
-
-    /// Returns everything that the process has printed so far.
-    pub fn output(&self) -> String {
-        std::fs::read_to_string(&self.log).unwrap_or_default()
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        self.kill_9();
-    }
 }
 
 /// A cluster of real server processes on loopback.

@@ -2,7 +2,7 @@
 //!
 //! `tests/compatibility/README.md` describes the fixtures.
 
-use crate::common::{FAIRLEAD, Process, eventually, free_port, run, service, text};
+use crate::common::{Cluster, FAIRLEAD, Process, eventually, free_port, run, service, text};
 use fairlead_agent::view::store::ViewStore;
 use prost::Message as _;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
@@ -11,16 +11,29 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The data directory formats that have fixtures, the later ones with their machine version.
-const FORMATS: [&str; 4] = ["1", "2", "3", "3-v12"];
-/// The releases whose flags and descriptors are recorded.
-const RELEASES: [&str; 2] = ["0.1.0", "0.1.0-94cd1c8"];
 const KINDS: &str = "namespaces,nodes,pods,services,endpoints,endpointslices,addresspools,configmaps";
 /// Only the REST API serves stored Events. `get events` derives its own from the history.
 const EVENT: &str = "/api/v1/namespaces/shop/events/deployed";
 
 /// One line for each property of an interface. A later version may add lines, but must keep the released ones.
 type Properties = BTreeSet<String>;
+
+/// Returns the columns of `releases.txt`: name, commit, data directory format, machine version and fixtures.
+fn builds() -> impl Iterator<Item = [&'static str; 5]> {
+    let lines = include_str!("../compatibility/releases.txt").lines().filter(|line| !line.starts_with('#'));
+    lines.map(|line| line.split(' ').collect::<Vec<_>>().try_into().unwrap())
+}
+
+/// Returns the data directory formats that have fixtures, the later ones with their machine version.
+fn formats() -> BTreeSet<&'static str> {
+    let released = builds().filter(|[_, commit, ..]| *commit != "-");
+    released.map(|[.., fixtures]| fixtures.strip_prefix("format-").unwrap()).collect()
+}
+
+/// Returns the releases, whose flags and descriptors are recorded.
+fn releases() -> impl Iterator<Item = &'static str> {
+    builds().filter(|[name, commit, ..]| name.contains('.') && *commit != "-").map(|[name, ..]| name)
+}
 
 fn fixture(path: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/compatibility").join(path)
@@ -108,7 +121,7 @@ impl Server {
         serde_json::from_slice(&stdout(self.cli().args(args).args(["-o", "json"]))).unwrap()
     }
 
-    /// Returns all objects, in the same way as `record.py`.
+    /// Returns all objects, in the same way as `record_storage.py`.
     fn objects(&self) -> Vec<Value> {
         let mut objects = self.json(&["get", KINDS, "-A"])["items"].as_array().unwrap().clone();
         objects.push(serde_json::from_slice(&stdout(&mut curl(&self.https, EVENT))).unwrap());
@@ -173,8 +186,38 @@ fn assert_same_objects(format: &str, served: &[Value], expected: &[Value]) {
 }
 
 #[test]
+fn list_of_releases_ends_with_this_build() {
+    let [version, _, format, machine_version, _] = builds().last().unwrap();
+    assert_eq!(version, env!("CARGO_PKG_VERSION"));
+    assert_eq!(machine_version, fairlead_server::machine::MACHINE_VERSION.to_string());
+    let storage = include_str!("../../../server/src/storage/open.rs");
+    assert!(storage.contains(&format!("const FORMAT_VERSION: u64 = {format};")));
+    let changelog = include_str!("../../../CHANGELOG.md");
+    for release in releases().chain([version]) {
+        assert!(changelog.contains(&format!("\n## {release}\n")), "{release} is not in the changelog");
+    }
+    assert!(formats().len() >= 4 && releases().count() >= 2);
+}
+
+#[test]
+fn status_and_version_name_the_commit() {
+    let cluster = Cluster::start_secure(1, &[]);
+    let _agent = cluster.start_agent("node1");
+    let (version, commit) = (env!("CARGO_PKG_VERSION"), env!("FAIRLEAD_COMMIT"));
+    assert!(commit.len() >= 12, "{commit:?}");
+    let status = eventually("the agent", || Some(cluster.status()).filter(|it| it["nodes"][0]["version"] == version));
+    for build in [&status, &status["members"][0], &status["nodes"][0]] {
+        assert_eq!([&build["version"], &build["commit"]], [version, commit], "{status}");
+    }
+    assert_eq!(cluster.ok(&["status"], "").matches(&format!("{version}+{commit}")).count(), 3);
+    let printed: Value = serde_json::from_str(&cluster.ok(&["version", "-o", "json"], "")).unwrap();
+    let build = json!({"gitVersion": format!("v{version}"), "gitCommit": commit});
+    assert_eq!(printed, json!({"clientVersion": build, "serverVersion": build}));
+}
+
+#[test]
 fn opens_data_directories() {
-    for format in FORMATS {
+    for format in formats() {
         let directory = tempfile::tempdir().unwrap();
         unpack(format, "data.tar.gz", directory.path());
         // The data directory stores this address.
@@ -196,7 +239,7 @@ fn opens_data_directories() {
 
 #[test]
 fn restores_backups() {
-    for format in FORMATS {
+    for format in formats() {
         let directory = tempfile::tempdir().unwrap();
         let peer = free_address();
         let mut restore = Command::new(FAIRLEAD);
@@ -233,7 +276,7 @@ fn proxied_services(objects: &[Value]) -> BTreeMap<String, Value> {
 
 #[test]
 fn loads_agent_state() {
-    for format in FORMATS {
+    for format in formats() {
         let directory = tempfile::tempdir().unwrap();
         unpack(format, "agent.tar.gz", directory.path());
         let state_dir = directory.path().join("agent");
@@ -302,7 +345,7 @@ fn keeps_released_flags() {
     // The parser that recorded the released flags also reads the current help.
     let printed = stdout(Command::new("python3").arg(fixture("record.py")).args([FAIRLEAD, "--print-flags"]));
     let current: Vec<Value> = serde_json::from_slice(&printed).unwrap();
-    for release in RELEASES {
+    for release in releases() {
         let missing = missing(&flag_properties(&released_flags(release)), &flag_properties(&current));
         assert!(missing.is_empty(), "removed or changed since {release}:\n{}", missing.join("\n"));
     }
@@ -370,7 +413,7 @@ fn add_types(properties: &mut Properties, scope: &str, messages: &[DescriptorPro
 #[test]
 fn keeps_released_descriptors() {
     let current = descriptor_properties(&FileDescriptorSet::decode(fairlead_proto::DESCRIPTORS).unwrap());
-    for release in RELEASES {
+    for release in releases() {
         let missing = missing(&descriptor_properties(&released_descriptors(release)), &current);
         assert!(missing.is_empty(), "removed or changed since {release}:\n{}", missing.join("\n"));
     }

@@ -9,9 +9,10 @@ fn replay(service_cidrs: &str) {
     let mut cluster = Cluster::prepare(1);
     cluster.flags = vec![format!("--service-cidr={service_cidrs}"), "--external-ip-cidrs=0.0.0.0/0,::/0".to_owned()];
     cluster.start_all();
-    let script = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/differential/run.py");
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let url = format!("http://{}", cluster.https(0));
-    let output = Command::new("python3").arg("-B").arg(script).args(["replay", &url]).output().unwrap();
+    let arguments = ["-B", "-m", "cli.tests.differential", "replay", &url];
+    let output = Command::new("python3").args(arguments).current_dir(root).output().unwrap();
     assert!(output.status.success(), "{}{}\n{}", text(&output.stdout), text(&output.stderr), cluster.logs());
     print!("{}", text(&output.stdout));
 }

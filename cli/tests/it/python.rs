@@ -87,6 +87,6 @@ fn python_client_decodes_every_kind() {
     let tests = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests");
     let mut command = Command::new("timeout");
     command.arg("300").arg(python).arg("-B").arg(tests.join("python/every_kind.py")).arg(admin);
-    let output = run(command.env("HOME", dir).env("PYTHONPATH", tests.join("differential")), "");
+    let output = run(command.env("HOME", dir).env("PYTHONPATH", tests.join("../..")), "");
     assert!(output.status.success(), "{}\n{}-- agent\n{}", text(&output.stderr), cluster.logs(), agent.output());
 }

@@ -4,6 +4,7 @@
 //! Requires root, nftables, iptables, iproute2 and curl, and fails without them.
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, free_port, text};
+use fairlead_testkit::namespace::Namespaces;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::process::{Command, Output};
@@ -138,29 +139,14 @@ fn iptables_drift_is_diagnosed() {
     assert_drift_is_diagnosed("iptables", "iptables -t nat -F KUBE-SERVICES").stop();
 }
 
-/// A network namespace, removed when dropped.
-struct Namespace(String);
-
-impl Namespace {
-    fn create() -> Self {
-        let name = format!("fltr{}", std::process::id());
-        assert!(sh(&format!("ip netns add {name}")).status.success());
-        Self(name)
-    }
-}
-
-impl Drop for Namespace {
-    fn drop(&mut self) {
-        sh(&format!("ip netns del {}", self.0));
-    }
-}
-
 /// Diagnostics work through any server, regardless of which one holds the node's stream.
 #[test]
 fn any_server_can_query_any_node() {
     assert!(nix::unistd::geteuid().is_root(), "creating a network namespace requires root; run `sudo make test`");
     let cluster = Cluster::start(3);
-    let Namespace(netns) = &Namespace::create();
+    let namespaces = Namespaces::new("trace");
+    namespaces.add("node").unwrap();
+    let netns = &namespaces.name("node");
     let state = tempfile::tempdir().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let cancel = tokio_util::sync::CancellationToken::new();

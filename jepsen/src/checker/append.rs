@@ -11,6 +11,7 @@ use self::graph::Graph;
 use super::{Findings, index_writers, is_list, nothing_to_check};
 use crate::history::{Answer, Call, Key, Operation, Value, Verdict};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::checker::append::*;
 

@@ -13,6 +13,7 @@ use super::wgl::CONFLICT;
 use crate::history::{Answer, Call, Key, Operation, Value};
 use crate::random::Random;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::checker::generate::*;
 

@@ -9,6 +9,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Findings, index_writers, is_set, nothing_to_check};
 use crate::history::{Answer, Call, Operation, Value, Verdict};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::checker::set::*;
 

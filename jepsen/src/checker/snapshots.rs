@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use super::{Findings, nothing_to_check};
 use crate::history::{Answer, Call, Key, Operation, Value, Verdict};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::checker::snapshots::*;
 

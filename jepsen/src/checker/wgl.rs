@@ -12,6 +12,8 @@
 mod diagnosis;
 mod plan;
 
+use fairlead_proto::lock::MutexExt as _;
+use fairlead_proto::lock::ignore_poison;
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -21,6 +23,7 @@ use self::plan::{Kind, Op, Plan, State};
 use super::{Findings, is_register, nothing_to_check};
 use crate::history::{Call, Key, Operation, Verdict};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::checker::wgl::*;
 
@@ -80,12 +83,12 @@ fn search_all<'a>(history: &[Operation], keys: &[(&'a Key, Vec<usize>)], budget:
             scope.spawn(|| {
                 while let Some((key, indices)) = keys.get(next.fetch_add(1, Ordering::Relaxed)) {
                     let outcome = search_register(history, indices, budget);
-                    outcomes.lock().unwrap_or_else(std::sync::PoisonError::into_inner).push((*key, outcome));
+                    outcomes.locked().push((*key, outcome));
                 }
             });
         }
     });
-    let mut outcomes = outcomes.into_inner().unwrap_or_else(std::sync::PoisonError::into_inner);
+    let mut outcomes = ignore_poison(outcomes.into_inner());
     outcomes.sort_unstable_by_key(|(key, _)| *key);
     outcomes
 }

@@ -10,6 +10,7 @@ use std::collections::BTreeMap;
 use super::{Findings, index_writers, nothing_to_check};
 use crate::history::{Answer, Call, Key, Operation, Value, Verdict};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::checker::witness::*;
 

@@ -1,7 +1,8 @@
 //! The command lines of servers and agents.
 
-use super::{Cluster, GRPC_PORT, HTTPS_PORT, NODE_PORTS, PEER_PORT, SERVICE_CIDR, lock};
+use super::{Cluster, GRPC_PORT, HTTPS_PORT, NODE_PORTS, PEER_PORT, SERVICE_CIDR};
 use crate::hosts::Host;
+use fairlead_proto::lock::MutexExt as _;
 use std::collections::BTreeMap;
 use std::process::Command;
 
@@ -27,7 +28,7 @@ impl Cluster {
         let address = host.address();
         self.configure_transport(command, host);
         command.args(["server", "--name", &host.name(), "--data-dir"]).arg(self.data_dir(host));
-        let joins_through = lock(&self.topology).joined.get(&host).copied();
+        let joins_through = self.topology.locked().joined.get(&host).copied();
         match joins_through {
             Some(member) => command.args(["--join", &grpc_address(member)]),
             None => command.args(["--initial-cluster", &self.initial_cluster()]),
@@ -49,7 +50,7 @@ impl Cluster {
     pub(super) fn add_agent_args(&self, command: &mut Command, number: u8) {
         let host = Host::Agent(number);
         self.configure_transport(command, host);
-        let servers = lock(&self.topology).agents_server.map_or_else(|| self.server_addresses(), grpc_address);
+        let servers = self.topology.locked().agents_server.map_or_else(|| self.server_addresses(), grpc_address);
         command.args(["--server", &servers, "agent", "--mode", "nftables"]);
         // Variables instead of flags, because an earlier binary may not have these settings.
         command.env("FAIRLEAD_SYSTEMD", "off").env("FAIRLEAD_CONTAINER_SOCKET", "off");
@@ -60,21 +61,21 @@ impl Cluster {
 
     /// Returns the value of `--initial-cluster`.
     pub(crate) fn initial_cluster(&self) -> String {
-        let founded = lock(&self.topology).initial_cluster.clone();
+        let founded = self.topology.locked().initial_cluster.clone();
         founded.unwrap_or_else(|| member_list(self.server_hosts().map(|host| (host, PEER_PORT))))
     }
 
     /// Makes `founders` start a new cluster at their present peer addresses, from their next start.
     pub(crate) fn set_founders(&self, founders: &[Host]) {
         let list = member_list(founders.iter().map(|host| (*host, self.peer_port(*host))));
-        let mut topology = lock(&self.topology);
+        let mut topology = self.topology.locked();
         topology.initial_cluster = Some(list);
         topology.joined.clear();
     }
 
     /// Gives the agents the address of one server only, from their next start. They must learn the others.
     pub(crate) fn set_agents_server(&self, server: Host) {
-        lock(&self.topology).agents_server = Some(server);
+        self.topology.locked().agents_server = Some(server);
     }
 
     /// Makes a server join the existing cluster from its next start, instead of starting as an initial member.
@@ -86,27 +87,27 @@ impl Cluster {
 
     /// Like [`Cluster::mark_joined`], with the member that receives the request.
     pub(crate) fn join_through(&self, host: Host, member: Host) {
-        lock(&self.topology).joined.insert(host, member);
+        self.topology.locked().joined.insert(host, member);
     }
 
     /// Returns whether a server joined the cluster after bootstrap.
     pub fn has_joined(&self, host: Host) -> bool {
-        lock(&self.topology).joined.contains_key(&host)
+        self.topology.locked().joined.contains_key(&host)
     }
 
     /// Returns the port on which a server listens for its peers from its next start.
     pub(crate) fn peer_port(&self, host: Host) -> u16 {
-        lock(&self.topology).moved_peer_ports.get(&host).copied().unwrap_or(PEER_PORT)
+        self.topology.locked().moved_peer_ports.get(&host).copied().unwrap_or(PEER_PORT)
     }
 
     /// Gives a server a peer address that it has not had before, effective from its next start.
     pub(crate) fn move_peer_address(&self, host: Host) {
-        lock(&self.topology).moved_peer_ports.entry(host).and_modify(|port| *port += 1).or_insert(FIRST_MOVED_PORT);
+        self.topology.locked().moved_peer_ports.entry(host).and_modify(|port| *port += 1).or_insert(FIRST_MOVED_PORT);
     }
 
     /// Returns how often servers have got a new peer address.
     pub(crate) fn moves(&self) -> usize {
-        lock(&self.topology).moved_peer_ports.values().map(|port| usize::from(port - FIRST_MOVED_PORT) + 1).sum()
+        self.topology.locked().moved_peer_ports.values().map(|port| usize::from(port - FIRST_MOVED_PORT) + 1).sum()
     }
 }
 

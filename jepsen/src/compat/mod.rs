@@ -1,4 +1,4 @@
-//! Paths and names of release 0.1.0 that have changed since, kept for programs written against it.
+//! Paths and names of earlier releases that have changed since, kept for programs written against them.
 //!
 //! The modules below mirror the released module tree, and the real modules re-export them as hidden items. Do not use
 //! them in this workspace. `jepsen/tests/released_api` checks that nothing is missing.
@@ -45,6 +45,9 @@ pub mod client {
 
 pub mod cluster {
     pub use crate::cluster::{GRPC_PORT as GRPC, HTTPS_PORT as HTTPS, PEER_PORT as PEER, unmount_all as sweep};
+    pub fn lock<T>(mutex: &std::sync::Mutex<T>) -> std::sync::MutexGuard<'_, T> {
+        fairlead_proto::lock::MutexExt::locked(mutex)
+    }
 }
 
 pub mod disk {

@@ -2,6 +2,8 @@
 //! files are opened with `FOPEN_DIRECT_IO`, and entries and attributes have a TTL of zero.
 
 use super::state::State;
+use fairlead_proto::lock::MutexExt as _;
+use fairlead_proto::lock::ignore_poison;
 use fuser::{
     Errno, FileAttr, FileHandle, Filesystem, FopenFlags, Generation, INodeNo, LockOwner, OpenFlags, RenameFlags,
     ReplyAttr, ReplyCreate, ReplyData, ReplyDirectory, ReplyEmpty, ReplyEntry, ReplyOpen, ReplyStatfs, ReplyWrite,
@@ -13,7 +15,7 @@ use nix::sys::time::TimeSpec;
 use nix::unistd::{Gid, Uid, fchown};
 use std::ffi::OsStr;
 use std::io;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex, MutexGuard};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 const TTL: Duration = Duration::ZERO;
@@ -36,7 +38,7 @@ impl SharedState {
 
     /// Locks the state, ignoring poisoning: a change and its undo record are made under one lock.
     pub fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.locked()
     }
 
     /// Wakes delayed requests so that they recheck the faults and the number of power cuts.
@@ -49,7 +51,7 @@ impl SharedState {
     fn delayed_sync(&self, inode: u64, delay: Duration, power_cuts: u64) -> io::Result<()> {
         let keep_waiting = |state: &mut State| state.power_cuts == power_cuts && !state.faults.sync_delay.is_zero();
         let waited = self.changed.wait_timeout_while(self.state(), delay, keep_waiting);
-        let (mut state, _) = waited.unwrap_or_else(PoisonError::into_inner);
+        let (mut state, _) = ignore_poison(waited);
         if state.power_cuts == power_cuts { state.sync(inode) } else { Err(nix::errno::Errno::EIO.into()) }
     }
 }
@@ -105,7 +107,7 @@ impl FuseFilesystem {
     fn state(&self) -> MutexGuard<'_, State> {
         let mut state = self.0.state();
         while let Some(left) = state.faults.hung_until.and_then(|end| end.checked_duration_since(Instant::now())) {
-            (state, _) = self.0.changed.wait_timeout(state, left).unwrap_or_else(PoisonError::into_inner);
+            (state, _) = ignore_poison(self.0.changed.wait_timeout(state, left));
         }
         state
     }

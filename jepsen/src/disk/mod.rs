@@ -41,6 +41,7 @@ use std::sync::Arc;
 use std::thread;
 use std::time::{Duration, Instant};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::disk::*;
 

@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::nemesis::disk::*;
 

@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::nemesis::network::*;
 

@@ -11,6 +11,7 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::nemesis::process::*;
 

@@ -1,18 +1,18 @@
 //! Selects the checks of a scenario and runs them on what the workloads recorded.
 
-use crate::cluster::lock;
 use crate::history::{Anomaly, Verdict};
 use crate::nemesis::{Class, Kind};
 use crate::workload::RunContext;
 use crate::{checker, scenario, validate};
+use fairlead_proto::lock::MutexExt as _;
 use std::ops::Range;
 use std::sync::atomic::Ordering;
 
 /// Runs the checks of the recorded observations and the logs.
 pub(super) fn run_checks(context: &RunContext, scenario: &scenario::Scenario) -> Vec<(&'static str, Verdict)> {
-    let history = lock(&context.history).clone();
+    let history = context.history.locked().clone();
     let mut checks = checker::check(&history);
-    let sessions = lock(&context.watched);
+    let sessions = context.watched.locked();
     checks.push(("watches", validate::watches::check_watches(&sessions, &history)));
     checks.push(("addresses", validate::addresses::check_addresses(&sessions)));
     checks.push(("logs", check_logs(context, scenario)));
@@ -21,17 +21,17 @@ pub(super) fn run_checks(context: &RunContext, scenario: &scenario::Scenario) ->
 
 /// Runs the checks of the workloads that act on the nodes.
 pub(super) fn check_nodes(context: &RunContext, scenario: &scenario::Scenario) -> Vec<(&'static str, Verdict)> {
-    let changes = lock(&context.failover.changes);
+    let changes = context.failover.changes.locked();
     if scenario.host_faults().is_some() {
         return vec![
-            ("outages", validate::outages::check_outages(&changes, &lock(&context.failover.disturbances))),
-            ("owners", validate::owners::check_owners(&lock(&context.failover.periods))),
+            ("outages", validate::outages::check_outages(&changes, &context.failover.disturbances.locked())),
+            ("owners", validate::owners::check_owners(&context.failover.periods.locked())),
         ];
     }
-    let (observations, short_lease) = (lock(&context.sights), context.cluster.lease_test_host().name());
+    let (observations, short_lease) = (context.sights.locked(), context.cluster.lease_test_host().name());
     vec![
-        ("leases", validate::leases::check_leases(&observations, &lock(&context.deaths))),
-        ("silent agents", validate::leases::check_silent_agents(&observations, &lock(&context.silences))),
+        ("leases", validate::leases::check_leases(&observations, &context.deaths.locked())),
+        ("silent agents", validate::leases::check_silent_agents(&observations, &context.silences.locked())),
         ("outages", validate::outages::check_live_nodes(&changes, &short_lease, scenario.has_pool_workload())),
         ("connections", check_connections(context)),
     ]
@@ -43,7 +43,7 @@ pub(super) fn check_names(
     scenario: &scenario::Scenario,
     fault_phase: Range<u64>,
 ) -> Vec<(&'static str, Verdict)> {
-    let (lookups, records) = (lock(&context.lookups), lock(&context.records));
+    let (lookups, records) = (context.lookups.locked(), context.records.locked());
     // During an upgrade, agents may have no server that can confirm their answers.
     let disturbs_agents = scenario.faults.iter().any(|kind| matches!(kind, Kind::IsolateLeader | Kind::KillAgent));
     let period = if disturbs_agents && !scenario.has_upgrades() && scenario.host_faults().is_none() {
@@ -53,7 +53,7 @@ pub(super) fn check_names(
     };
     let mut checks = vec![
         ("names", validate::dns::check_dns(&lookups, &records)),
-        ("agent names", validate::dns::check_agent_dns(&lock(&context.agent_lookups), &records, &period)),
+        ("agent names", validate::dns::check_agent_dns(&context.agent_lookups.locked(), &records, &period)),
     ];
     // Earlier releases give stale NXDOMAIN answers.
     if !scenario.has_upgrades() {
@@ -66,7 +66,7 @@ pub(super) fn check_names(
 pub(super) fn check_connections(context: &RunContext) -> Verdict {
     let (answered, failed) = (&context.connections.answered, &context.connections.failed);
     let (answered, failed) = (answered.load(Ordering::Relaxed), failed.load(Ordering::Relaxed));
-    let failures = lock(&context.connections.failures);
+    let failures = context.connections.failures.locked();
     if failed > 0 || !failures.is_empty() {
         let message = format!("{failed} of {} connections failed: {}", answered + failed, failures.join("; "));
         return Verdict::Broken(vec![Anomaly { kind: "connection-failed", what: message, operations: Vec::new() }]);

@@ -1,6 +1,6 @@
 //! Hangs the leader's disk and then a follower's, each until the cluster has reacted, while the workloads run.
 
-use crate::cluster::{Cluster, lock};
+use crate::cluster::Cluster;
 use crate::history::{Anomaly, Verdict};
 use crate::hosts::Host;
 use crate::nemesis::disk::ensure_all_members_healthy;
@@ -9,6 +9,7 @@ use crate::random::Random;
 use crate::retry::retry;
 use crate::workload::RunContext;
 use anyhow::{Context as _, ensure};
+use fairlead_proto::lock::MutexExt as _;
 use std::time::Duration;
 
 /// Part of the message of the alarm `disk-stall`. The status has the messages of alarms, not their names.
@@ -84,7 +85,7 @@ async fn ensure_alarm(cluster: &Cluster, member: Host, expected: bool) -> anyhow
 
 /// Fails unless `server` has acknowledged enough writes that were sent after `since`.
 fn ensure_serves(context: &RunContext, server: Host, since: u64) -> anyhow::Result<()> {
-    let history = lock(&context.history);
+    let history = context.history.locked();
     let recent = history.iter().filter(|operation| operation.called >= since && Host::Server(operation.node) == server);
     let writes = recent.filter(|operation| operation.is_write() && operation.is_done()).count();
     ensure!(writes >= MIN_WRITES, "{} has acknowledged {writes} writes", server.name());

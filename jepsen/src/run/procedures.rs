@@ -3,7 +3,7 @@
 
 use super::checks::{check_connections, check_logs};
 use crate::client::{CALL_TIMEOUT, Client};
-use crate::cluster::{Cluster, SERVICE_CIDR, lock};
+use crate::cluster::{Cluster, SERVICE_CIDR};
 use crate::history::{Anomaly, Verdict};
 use crate::hosts::Host;
 use crate::nemesis::procedures::sequence::{self, Parameters, Sequence, Step};
@@ -21,6 +21,7 @@ use crate::workload::dns::{self, DnsAnswer};
 use crate::workload::mirror::Mirror;
 use crate::workload::{RunContext, Worker, dataplane};
 use anyhow::{Context as _, bail, ensure};
+use fairlead_proto::lock::MutexExt as _;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::Path;
@@ -81,7 +82,7 @@ pub(super) async fn run(plan: &Plan, context: &Arc<RunContext>, dir: &Path) -> a
     for kind in done {
         *report.counts.entry(kind.label()).or_default() += 1;
     }
-    report.save(dir, &lock(&context.history))?;
+    report.save(dir, &context.history.locked())?;
     std::fs::write(dir.join("procedures.txt"), log)?;
     Ok(report)
 }

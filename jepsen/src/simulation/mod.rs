@@ -10,7 +10,7 @@ mod process;
 
 use crate::checker;
 use crate::client::Client;
-use crate::cluster::{Cluster, GRPC_PORT, PEER_PORT, lock};
+use crate::cluster::{Cluster, GRPC_PORT, PEER_PORT};
 use crate::cluster::{NODE_PORTS, SERVICE_CIDR};
 use crate::history::Verdict;
 use crate::hosts::Host;
@@ -19,6 +19,7 @@ use crate::run::{read_all_from, wait_for_convergence};
 use crate::setup::{AGENTS, apply, create_registers_and_lists, initial_manifests, wait_programmed};
 use crate::validate;
 use crate::workload::{self, RunContext, lists, registers, set};
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::simulation::{self, Duplex, IoFuture, Network, Port};
 use faults::FaultInjector;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
@@ -256,11 +257,11 @@ fn simulate(seed: u64) -> String {
 
 /// Asserts that all checks pass, and returns a summary line with a hash of the history.
 fn check_and_summarize(seed: u64, context: &RunContext) -> String {
-    let (history, sessions) = (lock(&context.history).clone(), lock(&context.watched).clone());
+    let (history, sessions) = (context.history.locked().clone(), context.watched.locked().clone());
     let mut verdicts = checker::check(&history);
     verdicts.push(("watches", validate::watches::check_watches(&sessions, &history)));
     verdicts.push(("addresses", validate::addresses::check_addresses(&sessions)));
-    verdicts.push(("pools", validate::pools::check_pools(&lock(&context.pool_snapshots))));
+    verdicts.push(("pools", validate::pools::check_pools(&context.pool_snapshots.locked())));
     for (check, verdict) in verdicts {
         assert_eq!(verdict, Verdict::Valid, "seed {seed}, {check}");
     }

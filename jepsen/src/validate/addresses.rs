@@ -10,6 +10,7 @@ use fairlead_proto::v1::EventType;
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::validate::addresses::*;
 

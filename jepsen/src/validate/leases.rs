@@ -10,6 +10,7 @@ use super::{anomaly, verdict};
 use crate::history::Verdict;
 use crate::workload::lease::{EndpointObservation, NodeOutage, SilentAgent};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::validate::leases::*;
 

@@ -15,6 +15,7 @@ pub mod watches;
 
 use crate::history::{Anomaly, Verdict};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::validate::*;
 

@@ -12,6 +12,7 @@ use crate::workload::{lists, registers, set};
 use fairlead_proto::v1::EventType;
 use std::collections::BTreeMap;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::validate::watches::*;
 

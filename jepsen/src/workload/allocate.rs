@@ -6,6 +6,7 @@ use crate::client::{CallError, build_service};
 use crate::random::Random;
 use std::sync::Arc;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::allocate::*;
 

@@ -2,9 +2,10 @@
 //! fail, whatever happens to servers and agents.
 
 use super::RunContext;
-use crate::cluster::{Cluster, POD_PORT, lock};
+use crate::cluster::{Cluster, POD_PORT};
 use crate::hosts::{Host, pod_address};
 use anyhow::{Context as _, ensure};
+use fairlead_proto::lock::MutexExt as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
@@ -12,6 +13,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::dataplane::*;
 
@@ -44,7 +46,7 @@ pub fn start_pod(context: &Arc<RunContext>, agent: u8, generation: u8) -> anyhow
     context.cluster.hosts.exec(Host::Agent(agent), &format!("ip addr replace {address}/32 dev lo"))?;
     let (thread_context, (ready_sender, ready_receiver)) = (context.clone(), std::sync::mpsc::channel());
     let stop_flag = Arc::new(AtomicBool::new(false));
-    lock(&context.connections.pod_stop_flags).insert(agent, stop_flag.clone());
+    context.connections.pod_stop_flags.locked().insert(agent, stop_flag.clone());
     std::thread::spawn(move || {
         let listening = thread_context.cluster.hosts.enter(Host::Agent(agent)).and_then(|()| {
             let listener = TcpListener::bind((address, POD_PORT))?;
@@ -71,7 +73,7 @@ pub fn start_pod(context: &Arc<RunContext>, agent: u8, generation: u8) -> anyhow
 
 /// Stops a node's pod, so that new connections to it are refused.
 pub fn stop_pod(context: &RunContext, agent: u8) {
-    if let Some(stop_flag) = lock(&context.connections.pod_stop_flags).remove(&agent) {
+    if let Some(stop_flag) = context.connections.pod_stop_flags.locked().remove(&agent) {
         stop_flag.store(true, Ordering::Release);
     }
 }
@@ -96,7 +98,7 @@ pub fn spawn_client(context: &Arc<RunContext>, agent: u8, vip: IpAddr) {
     let context = context.clone();
     std::thread::spawn(move || {
         if let Err(error) = context.cluster.hosts.enter(Host::Agent(agent)) {
-            return lock(&context.connections.failures).push(format!("a{agent}: {error}"));
+            return context.connections.failures.locked().push(format!("a{agent}: {error}"));
         }
         while !context.is_stopped() {
             match connect_once(SocketAddr::new(vip, 80)) {
@@ -105,7 +107,7 @@ pub fn spawn_client(context: &Arc<RunContext>, agent: u8, vip: IpAddr) {
                 Err(_) if context.is_stopped() => return,
                 Err(error) => {
                     context.connections.failed.fetch_add(1, Ordering::Relaxed);
-                    let mut failures = lock(&context.connections.failures);
+                    let mut failures = context.connections.failures.locked();
                     if failures.len() < MAX_FAILURE_MESSAGES {
                         failures
                             .push(format!("{:.3} s, from a{agent}: {error:#}", context.begun.elapsed().as_secs_f64()));

@@ -3,9 +3,9 @@
 
 use super::{RunContext, Worker};
 use crate::client::{CallError, build_service};
-use crate::cluster::lock;
 use crate::hosts::Host;
 use crate::random::Random;
+use fairlead_proto::lock::MutexExt as _;
 use hickory_proto::op::{Edns, Message, MessageType, OpCode, Query, ResponseCode};
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
 use hickory_proto::rr::{Name, RData, RecordType};
@@ -84,10 +84,10 @@ pub async fn run_client(context: Arc<RunContext>, random: Random, number: u8) {
                 Ok(_) => {
                     record.removed = context.now();
                     resolve_on_random_hosts(&mut worker, &mut agent_queries, &record.name).await;
-                    lock(&context.records).push(record);
+                    context.records.locked().push(record);
                 }
                 // The Service may or may not exist now, so stop querying it.
-                Err(CallError::Unknown(_)) => lock(&context.records).push(record),
+                Err(CallError::Unknown(_)) => context.records.locked().push(record),
                 Err(CallError::Refused(_)) => {
                     record.removing = u64::MAX;
                     owned.push(record);
@@ -115,13 +115,13 @@ pub async fn run_client(context: Arc<RunContext>, random: Random, number: u8) {
         }
         tokio::time::sleep(Duration::from_millis(2 + worker.random.below(10))).await;
     }
-    lock(&context.records).extend(owned);
+    context.records.locked().extend(owned);
     agent_queries.join_all().await;
 }
 
 /// Resolves the name of every Service that still exists on `host`, a server or an agent.
 pub async fn resolve_all(worker: &mut Worker, host: Host) {
-    let records = lock(&worker.stage.records).clone();
+    let records = worker.stage.records.locked().clone();
     let mut queries = JoinSet::new();
     for record in records.into_iter().filter(|record| record.removing == u64::MAX) {
         let id = random_id(worker);
@@ -155,7 +155,7 @@ async fn resolve_and_record(context: Arc<RunContext>, host: Host, name: String, 
     let asked = context.now();
     let (said, stale) = resolve(host, &name, id).await.unwrap_or((DnsAnswer::Silence, false));
     let answered = context.now();
-    lock(lookups).push(Lookup { name, node, asked, answered, said, stale });
+    lookups.locked().push(Lookup { name, node, asked, answered, said, stale });
 }
 
 /// Queries a host over UDP for a Service's A record. Returns the answer and whether it is marked stale.

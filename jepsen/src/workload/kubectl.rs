@@ -18,6 +18,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::io::AsyncWriteExt as _;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::kubectl::*;
 

@@ -4,12 +4,13 @@
 
 use super::failover::changes::View;
 use super::{Worker, dataplane};
-use crate::cluster::lock;
 use crate::hosts::Host;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::model::host::stored_report;
 use fairlead_proto::v1::Kind;
 use std::time::Duration;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::lease::*;
 
@@ -63,7 +64,7 @@ pub struct SilentAgent {
 pub async fn fail_and_recover_node(worker: &mut Worker) {
     let context = worker.stage.clone();
     let (cluster, host, peace) = (&context.cluster, context.cluster.lease_test_host(), context.have_faults_ended());
-    *lock(&context.occupied) = format!("waiting for the endpoint of {}", host.name());
+    *context.occupied.locked() = format!("waiting for the endpoint of {}", host.name());
     // Without host checks, the endpoint must be removed even though its pod keeps running.
     let stops_pod = !cluster.detection.lease_only;
     let pod_outlives_lease = stops_pod
@@ -87,7 +88,7 @@ pub async fn fail_and_recover_node(worker: &mut Worker) {
     if poll_until(worker, false).await {
         hold(worker).await;
     }
-    lock(&context.deaths).push(NodeOutage { died, revived: context.now(), peace });
+    context.deaths.locked().push(NodeOutage { died, revived: context.now(), peace });
     cluster.resume(host);
     let pod_started = if stops_pod { dataplane::start_pod(&context, cluster.agents + 1, 0) } else { Ok(()) };
     if let Err(error) = pod_started.and(cluster.start(host)) {
@@ -109,10 +110,10 @@ async fn observe_silent_agent(worker: &mut Worker, host: Host) {
     let (began, started, mut marked_not_ready) = (context.now(), tokio::time::Instant::now(), false);
     while !marked_not_ready && started.elapsed() < POLL_TIMEOUT {
         poll_endpoint(worker).await;
-        marked_not_ready = View::latest(&lock(&context.failover.changes)).outages.contains_key(&host.name());
+        marked_not_ready = View::latest(&context.failover.changes.locked()).outages.contains_key(&host.name());
     }
     hold(worker).await;
-    lock(&context.silences).push(SilentAgent { began, ended: context.now(), marked_not_ready });
+    context.silences.locked().push(SilentAgent { began, ended: context.now(), marked_not_ready });
 }
 
 /// Polls the endpoint for [`HOLD_DURATION`].
@@ -156,6 +157,6 @@ async fn poll_endpoint(worker: &mut Worker) -> Option<bool> {
             );
         }
     }
-    lock(&worker.stage.sights).push(EndpointObservation { node, asked, answered, ready, lost });
+    worker.stage.sights.locked().push(EndpointObservation { node, asked, answered, ready, lost });
     Some(ready)
 }

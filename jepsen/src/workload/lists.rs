@@ -10,6 +10,7 @@ use fairlead_proto::v1::{Kind, RequestId, Service};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::lists::*;
 

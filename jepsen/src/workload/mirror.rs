@@ -5,10 +5,10 @@ use super::RunContext;
 use super::churn::name_and_address;
 use super::dns::NAMESPACE;
 use crate::client::CALL_TIMEOUT;
-use crate::cluster::lock;
 use crate::hosts::Host;
 use crate::random::Random;
 use crate::workload::churn::Services;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::objects_client::ObjectsClient;
 use fairlead_proto::v1::{EventType, Kind, WatchRequest, WatchResponse};
 use std::sync::{Arc, Mutex};
@@ -76,12 +76,12 @@ impl Mirror {
 
     /// Returns its copy of the Services.
     pub(crate) fn services(&self) -> Services {
-        lock(&self.cache).services.clone()
+        self.cache.locked().services.clone()
     }
 
     /// Returns how often it has received the initial state.
     pub(crate) fn starts(&self) -> u64 {
-        lock(&self.cache).starts
+        self.cache.locked().starts
     }
 
     async fn run(self: Arc<Self>, context: Arc<RunContext>, mut random: Random) {
@@ -93,7 +93,7 @@ impl Mirror {
                 _ = is_offline.wait_for(|is_offline| *is_offline) => {}
                 result = self.read_stream(&context, host) => {
                     if result.is_err_and(|status| status.code() == Code::OutOfRange) {
-                        lock(&self.cache).revision = 0;
+                        self.cache.locked().revision = 0;
                     }
                 }
             }
@@ -105,11 +105,11 @@ impl Mirror {
         let Ok(Ok(channel)) = tokio::time::timeout(CALL_TIMEOUT, context.cluster.dial(host)).await else {
             return Ok(());
         };
-        let (mut client, request) = (ObjectsClient::new(channel), lock(&self.cache).next_request());
+        let (mut client, request) = (ObjectsClient::new(channel), self.cache.locked().next_request());
         let Ok(response) = tokio::time::timeout(CALL_TIMEOUT, client.watch(request)).await else { return Ok(()) };
         let mut stream = response?.into_inner();
         while let Some(event) = stream.message().await? {
-            lock(&self.cache).apply(&event);
+            self.cache.locked().apply(&event);
         }
         Ok(())
     }

@@ -20,14 +20,16 @@ pub(crate) mod timestamps;
 pub mod watchers;
 
 use crate::client::Client;
-use crate::cluster::{Cluster, lock};
+use crate::cluster::Cluster;
 use crate::history::{Answer, Call, Operation};
 use crate::hosts::Host;
 use crate::random::Random;
+use fairlead_proto::lock::MutexExt as _;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::*;
 
@@ -146,7 +148,7 @@ impl RunContext {
     /// Returns the number of successful operations so far.
     #[must_use]
     pub fn successful_operations(&self) -> usize {
-        lock(&self.history).iter().filter(|operation| operation.is_done()).count()
+        self.history.locked().iter().filter(|operation| operation.is_done()).count()
     }
 }
 
@@ -182,7 +184,7 @@ impl Worker {
         if matches!(answer, Answer::Unknown(_)) {
             self.process = self.stage.next_process();
         }
-        lock(&self.stage.history).push(Operation { process, node, called, returned, call, answer });
+        self.stage.history.locked().push(Operation { process, node, called, returned, call, answer });
         if failed {
             self.back_off().await;
         } else {

@@ -6,14 +6,15 @@
 
 use super::{RunContext, Worker, dataplane, lease};
 use crate::client::{pod_manifest, pod_name};
-use crate::cluster::lock;
 use crate::nemesis::process;
 use crate::random::Random;
+use fairlead_proto::lock::MutexExt as _;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::operator::*;
 
@@ -71,9 +72,9 @@ async fn replace_pod(context: &Arc<RunContext>, agent: u8, generation: u8) {
 /// Retries a CLI command until it succeeds or the run stops.
 async fn run_until_success(context: &Arc<RunContext>, args: &[&str]) {
     while !context.is_stopped() {
-        *lock(&context.occupied) = args.join(" ");
+        *context.occupied.locked() = args.join(" ");
         let Err(error) = process::run_cli(&context.cluster, args).await else { return };
-        *lock(&context.occupied) = format!("{error:#}");
+        *context.occupied.locked() = format!("{error:#}");
         tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }

@@ -3,8 +3,8 @@
 
 use super::{RunContext, Worker};
 use crate::client::CALL_TIMEOUT;
-use crate::cluster::lock;
 use crate::random::Random;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::network_client::NetworkClient;
 use fairlead_proto::v1::node_sync_client::NodeSyncClient;
 use fairlead_proto::v1::{
@@ -45,7 +45,7 @@ pub(crate) async fn run(context: Arc<RunContext>, mut random: Random) -> Observa
     let observations = Mutex::default();
     let workers = (0..CLIENTS).map(|number| Worker::new(context.clone(), random.fork(), number));
     futures::future::join_all(workers.map(|worker| run_client(worker, &observations))).await;
-    std::mem::take(&mut lock(&observations))
+    std::mem::take(&mut observations.locked())
 }
 
 async fn run_client(mut worker: Worker, observations: &Mutex<Observations>) {
@@ -84,7 +84,7 @@ async fn remove(worker: &mut Worker, name: &str, observations: &Mutex<Observatio
         let _ = worker.client.delete_object(Kind::Node, ("", name), None).await;
         sleep(Duration::from_millis(worker.random.below(400))).await;
         record_list(worker, observations).await;
-        lock(observations).releases.entry(name.to_owned()).or_insert(worker.stage.now());
+        observations.locked().releases.entry(name.to_owned()).or_insert(worker.stage.now());
         let release = async {
             let mut client = NetworkClient::new(worker.stage.cluster.dial(worker.client.host).await?);
             anyhow::Ok(client.release_pod_ranges(ReleasePodRangesRequest { node: name.to_owned() }).await?)
@@ -105,5 +105,5 @@ async fn record_list(worker: &mut Worker, observations: &Mutex<Observations>) {
         cidrs.map(|cidr| (object.metadata().name.clone(), cidr.clone())).collect::<Vec<_>>()
     };
     let ranges = nodes.iter().flat_map(ranges_of).collect();
-    lock(observations).lists.push(NodeList { revision, returned: worker.stage.now(), ranges });
+    observations.locked().lists.push(NodeList { revision, returned: worker.stage.now(), ranges });
 }

@@ -4,9 +4,9 @@
 
 use super::{RunContext, Worker};
 use crate::client::{CallError, build_service};
-use crate::cluster::lock;
 use crate::hosts::{POOL_SIZE, pool_address};
 use crate::random::Random;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::{AddressPool, AddressPoolSpec, Kind, Object, ObjectMeta};
 use std::sync::Arc;
 use std::time::Duration;
@@ -140,7 +140,7 @@ async fn record_snapshot(worker: &mut Worker) -> Option<Vec<PoolUser>> {
         return None;
     };
     let services: Vec<PoolUser> = objects.iter().filter_map(to_user).collect();
-    lock(&worker.stage.pool_snapshots).push(PoolSnapshot { revision, services: services.clone() });
+    worker.stage.pool_snapshots.locked().push(PoolSnapshot { revision, services: services.clone() });
     Some(services)
 }
 

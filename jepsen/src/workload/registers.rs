@@ -7,6 +7,7 @@ use crate::random::Random;
 use fairlead_proto::v1::{Object, ObjectResponse};
 use std::sync::Arc;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::registers::*;
 

@@ -8,6 +8,7 @@ use crate::random::Random;
 use fairlead_proto::v1::Kind;
 use std::sync::Arc;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::set::*;
 

@@ -3,15 +3,16 @@
 
 use super::{RunContext, pools};
 use crate::client::{CALL_TIMEOUT, VALUE_ANNOTATION};
-use crate::cluster::lock;
 use crate::hosts::Host;
 use crate::random::Random;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::objects_client::ObjectsClient;
 use fairlead_proto::v1::{EventType, Kind, Object, WatchRequest, WatchResponse};
 use std::sync::Arc;
 use std::time::Duration;
 use tonic::Code;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::workload::watchers::*;
 
@@ -73,7 +74,7 @@ pub async fn run_watcher(context: Arc<RunContext>, mut random: Random, number: u
         let leave_after = (!is_pinned).then(|| Duration::from_millis(300 + random.below(max_stay_ms)));
         read_stream(&context, host, &mut session, leave_after).await;
         resume_from = if session.compacted || never_resumes { None } else { resume_point(&session).or(resume_from) };
-        lock(&context.watched).push(session);
+        context.watched.locked().push(session);
         tokio::time::sleep(Duration::from_millis(30 + random.below(150))).await;
         if !is_pinned {
             host = Host::Server(u8::try_from(1 + random.below(servers.into())).unwrap_or(1));

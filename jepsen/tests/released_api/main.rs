@@ -1,18 +1,15 @@
-//! Checks that a program written against release 0.1.0 still compiles.
+//! Checks that programs written against the releases still compile.
 //!
 //! The modules import every exported item by its released path, call every function with its released signature, and
-//! match every public struct and enum. The compiler does the checking. The types that are generated from the `.proto`
+//! match every public struct and enum, except as `grown.txt` says. The types that are generated from the `.proto`
 //! files are checked through their descriptors in `cli/tests/it/compatibility.rs`.
-#![allow(unused, non_shorthand_field_patterns, clippy::all)]
+#![cfg(not(without_compat))]
+#![allow(unused, mismatched_lifetime_syntaxes, non_shorthand_field_patterns, clippy::all)]
 
 #[rustfmt::skip]
-mod agent;
+mod v0_1_0;
 #[rustfmt::skip]
-mod jepsen;
-#[rustfmt::skip]
-mod proto;
-#[rustfmt::skip]
-mod server;
+mod v0_2_0;
 
 use fairlead_server::dns::answer::{Query, answer};
 use fairlead_server::dns::zone::Zone;

@@ -2,6 +2,7 @@
 //! server-side apply, OpenAPI documents and the protobuf encoding.
 
 pub mod accept;
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub mod compat;
 pub mod discovery;

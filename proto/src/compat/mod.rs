@@ -1,4 +1,4 @@
-//! Paths and names of release 0.1.0 that have changed since, kept for programs written against it.
+//! Paths and names of earlier releases that have changed since, kept for programs written against them.
 //!
 //! The modules below mirror the released module tree, and the real modules re-export them as hidden items. Do not use
 //! them in this workspace. `jepsen/tests/released_api` checks that nothing is missing.
@@ -21,6 +21,7 @@ pub mod convert {
 #[cfg(feature = "rpc")]
 pub mod enroll {
     pub use crate::enroll::enroll_node as node;
+    pub use crate::error_chain::root_cause;
     pub async fn server(
         server: &str,
         token: &crate::token::JoinToken,
@@ -67,6 +68,7 @@ pub mod simulation {
 
 #[cfg(feature = "rpc")]
 pub mod tls {
+    pub use crate::fs::{write_private, write_private_for};
     pub use crate::tls::{
         is_renewal_due as is_due, parse_certificates as certificates, parse_private_key as private_key,
         parse_root_store as roots, probe_tcp as knock,

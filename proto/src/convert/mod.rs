@@ -26,6 +26,7 @@ pub use crate::model::names::{
 use crate::model::Invalid;
 use crate::v1::{Object, object};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::convert::*;
 
@@ -117,7 +118,7 @@ pub fn warnings(object: &Object) -> Vec<String> {
     if let Some(inner) = object.as_endpoints() {
         return endpoints::warnings(inner);
     }
-    if object.as_resource_quota().is_some() {
+    if object.object_kind() == crate::v1::Kind::ResourceQuota {
         return record::quota::warnings(object);
     }
     if let Some(warning) = record::no_effect_warning(object.object_kind()) {

@@ -1,28 +1,30 @@
 //! The allocations that each Service type needs, and the fields to clear when the type changes.
 
+use crate::model::ServiceType;
 use crate::v1::ServiceSpec;
 use std::collections::BTreeSet;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::convert::needs::*;
 
 /// Returns whether the Service's type uses the `clusterIP` field. This includes headless Services.
 #[must_use]
 pub fn needs_cluster_ip(spec: &ServiceSpec) -> bool {
-    spec.r#type != "ExternalName"
+    !spec.is_external_name()
 }
 
 /// Returns whether the Service's type uses NodePorts.
 #[must_use]
 pub fn needs_node_ports(spec: &ServiceSpec) -> bool {
-    matches!(spec.r#type.as_str(), "NodePort" | "LoadBalancer")
+    spec.service_type().is_some_and(ServiceType::has_node_ports)
 }
 
 /// Returns whether the Service needs a health check NodePort, which load balancers query to find nodes with local
 /// endpoints.
 #[must_use]
 pub fn needs_health_port(spec: &ServiceSpec) -> bool {
-    spec.r#type == "LoadBalancer" && spec.external_traffic_policy == "Local"
+    spec.is_load_balancer() && spec.is_external_traffic_local()
 }
 
 /// Clears fields carried over from `old` that the new type does not use, unless the update also changes them
@@ -56,7 +58,7 @@ pub fn drop_unneeded(spec: &mut ServiceSpec, old: &ServiceSpec) {
     if needs_health_port(old) && !needs_health_port(spec) && spec.health_check_node_port == old.health_check_node_port {
         spec.health_check_node_port = 0;
     }
-    if old.r#type == "LoadBalancer" && spec.r#type != "LoadBalancer" {
+    if old.is_load_balancer() && !spec.is_load_balancer() {
         if spec.allocate_load_balancer_node_ports == old.allocate_load_balancer_node_ports {
             spec.allocate_load_balancer_node_ports = None;
         }

@@ -1,6 +1,7 @@
 //! Service defaulting, validation and warnings (Kubernetes' SetDefaults_Service and ValidateService).
 
 use crate::convert::{meta, probe};
+use crate::model::{CLUSTER_IP_NONE, ServiceType};
 use crate::model::{DisplayValue, Invalid};
 use crate::model::{annotations, ip, names};
 use crate::v1::{ClientIpConfig, IntOrString, Service, ServicePort, ServiceSpec, SessionAffinityConfig, int_or_string};
@@ -15,14 +16,14 @@ const MAX_AFFINITY_SECONDS: i32 = 86_400;
 pub fn default(service: &mut Service) {
     let spec = service.spec.get_or_insert_default();
     if spec.r#type.is_empty() {
-        spec.r#type = "ClusterIP".into();
+        spec.r#type = ServiceType::ClusterIp.as_str().into();
     }
     if spec.session_affinity.is_empty() {
         spec.session_affinity = "None".into();
     }
     if spec.session_affinity == "None" {
         spec.session_affinity_config = None;
-    } else if spec.session_affinity == "ClientIP" {
+    } else if spec.has_client_ip_affinity() {
         let config = spec.session_affinity_config.get_or_insert_with(SessionAffinityConfig::default);
         let client = config.client_ip.get_or_insert_with(ClientIpConfig::default);
         client.timeout_seconds.get_or_insert(DEFAULT_AFFINITY_SECONDS);
@@ -43,14 +44,14 @@ pub fn default(service: &mut Service) {
     if is_externally_accessible(spec) && spec.external_traffic_policy.is_empty() {
         spec.external_traffic_policy = "Cluster".into();
     }
-    if spec.r#type == "ExternalName" {
+    if spec.is_external_name() {
         spec.internal_traffic_policy = None;
         // Kubernetes accepts these and does not reserve them. Stored here, they would be allocated.
         spec.ports.iter_mut().for_each(|port| port.node_port = 0);
     } else {
         spec.internal_traffic_policy.get_or_insert_with(|| "Cluster".into());
     }
-    if spec.r#type == "LoadBalancer" {
+    if spec.is_load_balancer() {
         spec.allocate_load_balancer_node_ports.get_or_insert(true);
     }
     let ingress =
@@ -62,9 +63,9 @@ pub fn default(service: &mut Service) {
 
 /// Returns whether the Service accepts traffic from outside the cluster.
 pub fn is_externally_accessible(spec: &ServiceSpec) -> bool {
-    spec.r#type == "LoadBalancer"
-        || spec.r#type == "NodePort"
-        || (spec.r#type == "ClusterIP" && !spec.external_ips.is_empty())
+    spec.is_load_balancer()
+        || spec.service_type() == Some(ServiceType::NodePort)
+        || (spec.service_type() == Some(ServiceType::ClusterIp) && !spec.external_ips.is_empty())
 }
 
 /// Validates a Service's spec and status.
@@ -114,15 +115,14 @@ fn validate_ingress(service: &Service, problems: &mut Vec<Invalid>) {
 }
 
 fn validate_type(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
-    let headless = spec.cluster_ip == "None" || spec.cluster_ips.first().is_some_and(|ip| ip == "None");
-    match spec.r#type.as_str() {
-        "ClusterIP" => {}
-        "NodePort" | "LoadBalancer" if headless => {
+    let headless = spec.is_headless();
+    match spec.service_type() {
+        Some(ServiceType::NodePort | ServiceType::LoadBalancer) if headless => {
             let detail = format!("may not be set to 'None' for {} services", spec.r#type);
             problems.push(Invalid::invalid("spec.clusterIPs[0]", "None", &detail));
         }
-        "NodePort" | "LoadBalancer" => {}
-        "ExternalName" => {
+        Some(ServiceType::ClusterIp | ServiceType::NodePort | ServiceType::LoadBalancer) => {}
+        Some(ServiceType::ExternalName) => {
             if !spec.cluster_ip.is_empty() || !spec.cluster_ips.is_empty() {
                 problems.push(Invalid::forbidden("spec.clusterIPs", "may not be set for ExternalName services"));
             }
@@ -141,17 +141,17 @@ fn validate_type(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
                     .extend(details.into_iter().map(|problem| Invalid::invalid("spec.externalName", name, &problem)));
             }
         }
-        other => problems.push(Invalid::not_supported(
+        None => problems.push(Invalid::not_supported(
             "spec.type",
-            other,
+            &spec.r#type,
             &["ClusterIP", "ExternalName", "LoadBalancer", "NodePort"],
         )),
     }
 }
 
 fn validate_ports(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
-    let headless = spec.cluster_ip == "None" || spec.cluster_ips.first().is_some_and(|ip| ip == "None");
-    if spec.ports.is_empty() && !headless && spec.r#type != "ExternalName" {
+    let headless = spec.is_headless();
+    if spec.ports.is_empty() && !headless && !spec.is_external_name() {
         problems.push(Invalid::required("spec.ports", ""));
     }
     let (mut names_seen, mut ports_seen, mut node_ports_seen) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
@@ -204,10 +204,10 @@ fn validate_port(field: std::fmt::Arguments<'_>, port: &ServicePort, spec: &Serv
         );
     }
     if port.node_port != 0 {
-        if spec.r#type == "ClusterIP" {
+        if spec.service_type() == Some(ServiceType::ClusterIp) {
             problems
                 .push(Invalid::forbidden(format!("{field}.nodePort"), "may not be used when `type` is 'ClusterIP'"));
-        } else if spec.r#type == "ExternalName" {
+        } else if spec.is_external_name() {
             problems
                 .push(Invalid::forbidden(format!("{field}.nodePort"), "may not be used when `type` is 'ExternalName'"));
         } else if !(1..=65_535).contains(&port.node_port) {
@@ -242,7 +242,7 @@ fn validate_affinity(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
 
 fn validate_cluster_ips(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
     let display_value = |list: &[String]| DisplayValue(format!("{list:?}"));
-    if spec.r#type == "ExternalName" {
+    if spec.is_external_name() {
         return;
     }
     if !spec.cluster_ip.is_empty() && spec.cluster_ips.first().is_some_and(|first| *first != spec.cluster_ip) {
@@ -264,7 +264,7 @@ fn validate_cluster_ips(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
     let mut families = BTreeSet::new();
     for (index, address) in ips.into_iter().enumerate().filter(|(_, address)| !address.is_empty()) {
         let field = format_args!("spec.clusterIPs[{index}]");
-        if address == "None" {
+        if address == CLUSTER_IP_NONE {
             if index > 0 || spec.cluster_ips.len() > 1 {
                 problems.push(Invalid::invalid(
                     "spec.clusterIPs",
@@ -338,7 +338,7 @@ fn validate_policies(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
     if port != 0 {
         if !(1..=65_535).contains(&port) {
             problems.push(Invalid::invalid("spec.healthCheckNodePort", port, PORT_RANGE_ERROR));
-        } else if !(spec.r#type == "LoadBalancer" && policy == "Local") {
+        } else if !(spec.is_load_balancer() && spec.is_external_traffic_local()) {
             let detail = "may only be set when `type` is 'LoadBalancer' and `externalTrafficPolicy` is 'Local'";
             problems.push(Invalid::invalid("spec.healthCheckNodePort", port, detail));
         }
@@ -347,7 +347,7 @@ fn validate_policies(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
 
 fn validate_load_balancer(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
     const LOAD_BALANCER_ONLY_ERROR: &str = "may only be used when `type` is 'LoadBalancer'";
-    let is_load_balancer = spec.r#type == "LoadBalancer";
+    let is_load_balancer = spec.is_load_balancer();
     if !is_load_balancer && !spec.load_balancer_source_ranges.is_empty() {
         problems.push(Invalid::forbidden("spec.loadBalancerSourceRanges", LOAD_BALANCER_ONLY_ERROR));
     }
@@ -375,12 +375,12 @@ fn validate_load_balancer(spec: &ServiceSpec, problems: &mut Vec<Invalid>) {
 pub fn warnings(service: &Service) -> Vec<String> {
     let mut warnings = Vec::new();
     let Some(spec) = &service.spec else { return warnings };
-    let external_name = spec.r#type == "ExternalName";
-    let headless = spec.r#type == "ClusterIP" && spec.cluster_ip == "None";
+    let external_name = spec.is_external_name();
+    let headless = spec.service_type() == Some(ServiceType::ClusterIp) && spec.cluster_ip == CLUSTER_IP_NONE;
     let ignored = [
         ("loadBalancerIP", !spec.load_balancer_ip.is_empty()),
         ("externalIPs", !spec.external_ips.is_empty()),
-        ("SessionAffinity", spec.session_affinity == "ClientIP"),
+        ("SessionAffinity", spec.has_client_ip_affinity()),
     ];
     for (field, _) in ignored.into_iter().filter(|(_, given)| headless && *given) {
         warnings.push(format!("spec.{field} is ignored for headless services"));
@@ -398,7 +398,7 @@ pub fn warnings(service: &Service) -> Vec<String> {
     }
     for key in [annotations::LOAD_BALANCER_IPS, annotations::ADDRESS_POOL, annotations::ALLOW_SHARED_IP] {
         let is_set = service.metadata.as_ref().is_some_and(|metadata| metadata.annotations.contains_key(key));
-        if is_set && spec.r#type != "LoadBalancer" {
+        if is_set && !spec.is_load_balancer() {
             warnings.push(format!("the annotation {key} is ignored when spec.type is not \"LoadBalancer\""));
         }
     }

@@ -2,16 +2,17 @@
 
 use crate::convert::needs::{drop_unneeded, needs_health_port};
 use crate::convert::service::is_externally_accessible;
+use crate::model::{CLUSTER_IP_NONE, ServiceType};
 use crate::model::{DisplayValue, Invalid};
 use crate::v1::{Service, ServiceSpec};
 
 /// Rejects changes to immutable fields. An update that omits the ClusterIPs keeps the old ones and is not a change.
 pub fn validate(new: &Service, old: &Service, problems: &mut Vec<Invalid>) {
     let (Some(new), Some(old)) = (&new.spec, &old.spec) else { return };
-    if new.r#type != "ExternalName" && old.r#type != "ExternalName" {
+    if !new.is_external_name() && !old.is_external_name() {
         validate_cluster_ips(new, old, problems);
     }
-    let stays_load_balancer = new.r#type == "LoadBalancer" && old.r#type == "LoadBalancer";
+    let stays_load_balancer = new.is_load_balancer() && old.is_load_balancer();
     if stays_load_balancer && new.load_balancer_class != old.load_balancer_class {
         let class = new.load_balancer_class.clone().unwrap_or_default();
         problems.push(Invalid::invalid("spec.loadBalancerClass", &class, "may not change once set"));
@@ -26,7 +27,7 @@ pub fn validate(new: &Service, old: &Service, problems: &mut Vec<Invalid>) {
 pub fn normalize(new: &mut Service, old: &Service) {
     let (Some(new), Some(old)) = (&mut new.spec, &old.spec) else { return };
     if new.r#type.is_empty() {
-        new.r#type = "ClusterIP".into();
+        new.r#type = ServiceType::ClusterIp.as_str().into();
     }
     normalize_cluster_ips(new, old);
     drop_unneeded(new, old);
@@ -36,7 +37,7 @@ pub fn normalize(new: &mut Service, old: &Service) {
         new.external_traffic_policy.clear();
     }
     // Kubernetes accepts this, because it validates only `clusterIPs`.
-    if new.r#type == "ExternalName" && new.cluster_ip == "None" && new.cluster_ips.is_empty() {
+    if new.is_external_name() && new.cluster_ip == CLUSTER_IP_NONE && new.cluster_ips.is_empty() {
         new.cluster_ip.clear();
     }
 }
@@ -75,7 +76,7 @@ fn validate_cluster_ips(new: &ServiceSpec, old: &ServiceSpec, problems: &mut Vec
         (None, Some(_)) => problems.extend(check_secondary_release(new, old, "cluster IP")),
         _ => {}
     }
-    if new.ip_families.len() == 1 && old.ip_families.len() == 2 && *first != "None" {
+    if new.ip_families.len() == 1 && old.ip_families.len() == 2 && *first != CLUSTER_IP_NONE {
         problems.extend(check_secondary_release(new, old, "IP family"));
     }
 }

@@ -86,7 +86,7 @@ fn to_message(kind: Kind, value: &mut Value) -> Result<Object, Vec<Invalid>> {
         published_ports::restore_container_ports(value);
     }
     macro_rules! deserialize_by_kind {
-        ($($kind:ident, $accessor:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
+        ($($kind:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
             match kind {
                 Kind::Unspecified => return Err(vec![Invalid::required("kind", "")]),
                 $(Kind::$kind => object::Kind::$kind(Codec::from_fields(value)?).into(),)*

@@ -37,6 +37,7 @@ pub use typed::{FieldError, deserialize};
 
 use crate::v1::Kind;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::manifest::*;
 

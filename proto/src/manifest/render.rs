@@ -34,7 +34,7 @@ pub fn render(object: &Object) -> Value {
 /// Renders only the message's typed fields, without `extra_json`.
 pub fn typed_fields(object: &Object) -> Value {
     macro_rules! serialize_by_kind {
-        ($($kind:ident, $accessor:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
+        ($($kind:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
             match &object.kind {
                 None => Value::Object(Map::new()),
                 $(Some(object::Kind::$kind(inner)) => inner.to_fields(),)*

@@ -66,7 +66,7 @@ impl fmt::Display for FieldPath {
 /// Returns the problem if a field has the wrong type.
 pub fn unknown_fields(kind: Kind, manifest: &Value) -> Result<Vec<FieldPath>, Invalid> {
     macro_rules! check_by_kind {
-        ($($kind:ident, $accessor:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
+        ($($kind:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
             match kind {
                 Kind::Unspecified => Ok(Vec::new()),
                 $(Kind::$kind => ignored_fields::<api::$($schema)::+>(manifest),)*

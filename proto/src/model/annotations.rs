@@ -6,6 +6,7 @@
 use crate::model::{Invalid, names, pool};
 use crate::v1::{Kind, ObjectMeta};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::model::annotations::*;
 

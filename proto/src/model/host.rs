@@ -30,7 +30,7 @@ const MAX_IDENTIFIER: usize = 63;
 /// Maximum length in bytes of a network's description, and of a Service's `namespace/name`.
 pub(super) const MAX_NAME: usize = 128;
 /// Node conditions that only the servers set.
-const RESERVED_TYPES: [&str; 2] = ["Ready", "PodCIDRConflict"];
+const RESERVED_TYPES: [&str; 2] = [super::READY, "PodCIDRConflict"];
 
 /// Returns the report that is stored with a node, which is empty if its agent sent none.
 #[must_use]

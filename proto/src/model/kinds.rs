@@ -63,12 +63,12 @@ impl KindInfo {
 
 /// Invokes `$consumer!` with the table of stored kinds.
 ///
-/// Each row has the protobuf message, the name of its accessor on `Object`, the type that defines its schema (see
+/// Each row has the protobuf message, the type that defines its schema (see
 /// `manifest::schema`), and the fields in which it differs from [`KindInfo::CORE`].
 macro_rules! stored_kinds {
     ($consumer:ident) => {
         $consumer! {
-            Namespace, as_namespace, core::v1::Namespace {
+            Namespace, core::v1::Namespace {
                 plural: "namespaces",
                 singular: "namespace",
                 short_names: &["ns"],
@@ -78,7 +78,7 @@ macro_rules! stored_kinds {
                 deletes_collections: false,
                 selectable_fields: &["metadata.name", "status.phase"],
             }
-            Node, as_node, core::v1::Node {
+            Node, core::v1::Node {
                 plural: "nodes",
                 singular: "node",
                 short_names: &["no"],
@@ -87,7 +87,7 @@ macro_rules! stored_kinds {
                 has_status: true,
                 selectable_fields: &["metadata.name", "spec.unschedulable"],
             }
-            Pod, as_pod, core::v1::Pod {
+            Pod, core::v1::Pod {
                 plural: "pods",
                 singular: "pod",
                 short_names: &["po"],
@@ -108,7 +108,7 @@ macro_rules! stored_kinds {
                     "status.podIPs",
                 ],
             }
-            Service, as_service, core::v1::Service {
+            Service, core::v1::Service {
                 plural: "services",
                 singular: "service",
                 short_names: &["svc"],
@@ -118,12 +118,12 @@ macro_rules! stored_kinds {
                 has_status: true,
                 selectable_fields: &["metadata.name", "metadata.namespace", "spec.clusterIP", "spec.type"],
             }
-            Endpoints, as_endpoints, core::v1::Endpoints {
+            Endpoints, core::v1::Endpoints {
                 plural: "endpoints",
                 singular: "endpoints",
                 short_names: &["ep"],
             }
-            Event, as_event, core::v1::Event {
+            Event, core::v1::Event {
                 plural: "events",
                 singular: "event",
                 short_names: &["ev"],
@@ -143,14 +143,14 @@ macro_rules! stored_kinds {
                     "type",
                 ],
             }
-            EndpointSlice, as_slice, discovery::v1::EndpointSlice {
+            EndpointSlice, discovery::v1::EndpointSlice {
                 plural: "endpointslices",
                 singular: "endpointslice",
                 group: "discovery.k8s.io",
                 api_version: "discovery.k8s.io/v1",
                 has_generation: true,
             }
-            AddressPool, as_address_pool, fairlead::AddressPool {
+            AddressPool, fairlead::AddressPool {
                 plural: "addresspools",
                 singular: "addresspool",
                 short_names: &["pool", "pools"],
@@ -160,7 +160,7 @@ macro_rules! stored_kinds {
                 has_generation: true,
                 selectable_fields: &["metadata.name"],
             }
-            Deployment, as_deployment, apps::v1::Deployment {
+            Deployment, apps::v1::Deployment {
                 plural: "deployments",
                 singular: "deployment",
                 short_names: &["deploy"],
@@ -171,7 +171,7 @@ macro_rules! stored_kinds {
                 has_status: true,
                 is_record: true,
             }
-            StatefulSet, as_stateful_set, apps::v1::StatefulSet {
+            StatefulSet, apps::v1::StatefulSet {
                 plural: "statefulsets",
                 singular: "statefulset",
                 short_names: &["sts"],
@@ -183,7 +183,7 @@ macro_rules! stored_kinds {
                 has_status: true,
                 is_record: true,
             }
-            DaemonSet, as_daemon_set, apps::v1::DaemonSet {
+            DaemonSet, apps::v1::DaemonSet {
                 plural: "daemonsets",
                 singular: "daemonset",
                 short_names: &["ds"],
@@ -194,27 +194,27 @@ macro_rules! stored_kinds {
                 has_status: true,
                 is_record: true,
             }
-            ConfigMap, as_config_map, core::v1::ConfigMap {
+            ConfigMap, core::v1::ConfigMap {
                 plural: "configmaps",
                 singular: "configmap",
                 short_names: &["cm"],
                 is_record: true,
             }
-            Secret, as_secret, core::v1::Secret {
+            Secret, core::v1::Secret {
                 plural: "secrets",
                 singular: "secret",
                 selectable_fields: &["metadata.name", "metadata.namespace", "type"],
                 is_record: true,
                 is_confidential: true,
             }
-            Lease, as_lease, coordination::v1::Lease {
+            Lease, coordination::v1::Lease {
                 plural: "leases",
                 singular: "lease",
                 group: "coordination.k8s.io",
                 api_version: "coordination.k8s.io/v1",
                 is_record: true,
             }
-            Ingress, as_ingress, networking::v1::Ingress {
+            Ingress, networking::v1::Ingress {
                 plural: "ingresses",
                 singular: "ingress",
                 short_names: &["ing"],
@@ -224,7 +224,7 @@ macro_rules! stored_kinds {
                 has_status: true,
                 is_record: true,
             }
-            IngressClass, as_ingress_class, networking::v1::IngressClass {
+            IngressClass, networking::v1::IngressClass {
                 plural: "ingressclasses",
                 singular: "ingressclass",
                 group: "networking.k8s.io",
@@ -234,7 +234,7 @@ macro_rules! stored_kinds {
                 selectable_fields: &["metadata.name"],
                 is_record: true,
             }
-            ResourceQuota, as_resource_quota, core::v1::ResourceQuota {
+            ResourceQuota, core::v1::ResourceQuota {
                 plural: "resourcequotas",
                 singular: "resourcequota",
                 short_names: &["quota"],
@@ -242,20 +242,20 @@ macro_rules! stored_kinds {
                 has_status: true,
                 is_record: true,
             }
-            ServiceAccount, as_service_account, core::v1::ServiceAccount {
+            ServiceAccount, core::v1::ServiceAccount {
                 plural: "serviceaccounts",
                 singular: "serviceaccount",
                 short_names: &["sa"],
                 is_record: true,
             }
-            Role, as_role, rbac::v1::Role {
+            Role, rbac::v1::Role {
                 plural: "roles",
                 singular: "role",
                 group: "rbac.authorization.k8s.io",
                 api_version: "rbac.authorization.k8s.io/v1",
                 is_record: true,
             }
-            ClusterRole, as_cluster_role, rbac::v1::ClusterRole {
+            ClusterRole, rbac::v1::ClusterRole {
                 plural: "clusterroles",
                 singular: "clusterrole",
                 group: "rbac.authorization.k8s.io",
@@ -264,14 +264,14 @@ macro_rules! stored_kinds {
                 selectable_fields: &["metadata.name"],
                 is_record: true,
             }
-            RoleBinding, as_role_binding, rbac::v1::RoleBinding {
+            RoleBinding, rbac::v1::RoleBinding {
                 plural: "rolebindings",
                 singular: "rolebinding",
                 group: "rbac.authorization.k8s.io",
                 api_version: "rbac.authorization.k8s.io/v1",
                 is_record: true,
             }
-            ClusterRoleBinding, as_cluster_role_binding, rbac::v1::ClusterRoleBinding {
+            ClusterRoleBinding, rbac::v1::ClusterRoleBinding {
                 plural: "clusterrolebindings",
                 singular: "clusterrolebinding",
                 group: "rbac.authorization.k8s.io",
@@ -280,7 +280,7 @@ macro_rules! stored_kinds {
                 selectable_fields: &["metadata.name"],
                 is_record: true,
             }
-            PodDisruptionBudget, as_pod_disruption_budget, policy::v1::PodDisruptionBudget {
+            PodDisruptionBudget, policy::v1::PodDisruptionBudget {
                 plural: "poddisruptionbudgets",
                 singular: "poddisruptionbudget",
                 short_names: &["pdb"],
@@ -290,7 +290,7 @@ macro_rules! stored_kinds {
                 has_status: true,
                 is_record: true,
             }
-            HorizontalPodAutoscaler, as_horizontal_pod_autoscaler, autoscaling::v2::HorizontalPodAutoscaler {
+            HorizontalPodAutoscaler, autoscaling::v2::HorizontalPodAutoscaler {
                 plural: "horizontalpodautoscalers",
                 singular: "horizontalpodautoscaler",
                 short_names: &["hpa"],
@@ -300,7 +300,7 @@ macro_rules! stored_kinds {
                 has_status: true,
                 is_record: true,
             }
-            PersistentVolumeClaim, as_persistent_volume_claim, core::v1::PersistentVolumeClaim {
+            PersistentVolumeClaim, core::v1::PersistentVolumeClaim {
                 plural: "persistentvolumeclaims",
                 singular: "persistentvolumeclaim",
                 short_names: &["pvc"],
@@ -308,7 +308,7 @@ macro_rules! stored_kinds {
                 has_status: true,
                 is_record: true,
             }
-            NetworkPolicy, as_network_policy, networking::v1::NetworkPolicy {
+            NetworkPolicy, networking::v1::NetworkPolicy {
                 plural: "networkpolicies",
                 singular: "networkpolicy",
                 short_names: &["netpol"],
@@ -323,7 +323,7 @@ macro_rules! stored_kinds {
 pub(crate) use stored_kinds;
 
 macro_rules! impl_kind_info {
-    ($($kind:ident, $accessor:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
+    ($($kind:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
         impl Kind {
             /// Every stored kind.
             pub const ALL: [Self; [$(stringify!($kind)),*].len()] = [$(Self::$kind),*];

@@ -3,6 +3,7 @@
 
 pub mod annotations;
 pub mod assignment;
+mod condition;
 pub mod exposed;
 pub mod host;
 pub(crate) mod ip;
@@ -13,14 +14,18 @@ pub mod path;
 pub mod pod_network;
 pub mod pool;
 pub mod selector;
+mod service;
 pub mod workload;
 
+pub use condition::READY;
 pub use object::ObjectRef;
+pub use service::{CLUSTER_IP_NONE, ServiceType};
 
 use crate::v1::{FieldProblem, Kind, ObjectKey};
 use std::cmp::Ordering;
 use std::fmt;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::model::*;
 

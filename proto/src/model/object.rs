@@ -35,7 +35,7 @@ mod message {
 }
 
 macro_rules! impl_object_accessors {
-    ($($kind:ident, $accessor:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
+    ($($kind:ident, $($schema:ident)::+ { $($fields:tt)* })*) => {
         impl Object {
             /// Returns the object's kind, or [`Kind::Unspecified`] for an empty message.
             #[must_use]
@@ -80,14 +80,6 @@ macro_rules! impl_object_accessors {
                     $(Some(object::Kind::$kind(inner)) => inner.extra_json = overlay,)*
                 }
             }
-
-            $(
-                #[doc = concat!("Returns the ", stringify!($kind), ", or `None` for an object of another kind.")]
-                #[must_use]
-                pub fn $accessor(&self) -> Option<&message::$kind> {
-                    if let Some(object::Kind::$kind(inner)) = &self.kind { Some(inner) } else { None }
-                }
-            )*
         }
 
         $(
@@ -100,6 +92,38 @@ macro_rules! impl_object_accessors {
     };
 }
 stored_kinds!(impl_object_accessors);
+
+macro_rules! impl_downcasts {
+    ($($accessor:ident: $kind:ident,)*) => {
+        impl Object {
+            $(
+                #[doc = concat!("Returns the ", stringify!($kind), ", or `None` for an object of another kind.")]
+                #[must_use]
+                pub fn $accessor(&self) -> Option<&message::$kind> {
+                    if let Some(object::Kind::$kind(inner)) = &self.kind { Some(inner) } else { None }
+                }
+            )*
+        }
+    };
+}
+impl_downcasts! {
+    as_namespace: Namespace,
+    as_node: Node,
+    as_pod: Pod,
+    as_service: Service,
+    as_endpoints: Endpoints,
+    as_event: Event,
+    as_slice: EndpointSlice,
+    as_address_pool: AddressPool,
+    as_deployment: Deployment,
+    as_stateful_set: StatefulSet,
+    as_daemon_set: DaemonSet,
+    as_config_map: ConfigMap,
+    as_secret: Secret,
+    as_lease: Lease,
+    as_ingress: Ingress,
+    as_ingress_class: IngressClass,
+}
 
 impl Object {
     /// Returns the key that identifies the object.

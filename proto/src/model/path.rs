@@ -6,7 +6,7 @@ use crate::v1::{PathReport, PathResult};
 /// Maximum number of Services that one query names.
 pub const MAX_SERVICES: usize = 16;
 /// Maximum number of failures in one report.
-pub const MAX_FAILURES: usize = 16;
+const MAX_FAILURES: usize = 16;
 /// Maximum length in bytes of a result's message, and of the names of nodes.
 const MAX_TEXT: usize = 256;
 

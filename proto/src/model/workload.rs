@@ -6,6 +6,7 @@
 use crate::v1::Pod;
 use std::collections::BTreeMap;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::model::workload::*;
 

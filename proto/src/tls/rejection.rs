@@ -30,7 +30,7 @@ struct Rejection {
 /// client certificate.
 #[must_use]
 pub fn is_certificate_rejection(error: &(dyn Error + 'static)) -> bool {
-    std::iter::successors(Some(error), |&error| error.source())
+    crate::error_chain::chain(error)
         .filter_map(|error| error.downcast_ref::<io::Error>()?.get_ref())
         .any(|inner| inner.is::<Rejection>())
 }

@@ -3,8 +3,10 @@
 
 pub mod bus;
 pub mod fuzz;
+pub mod namespace;
 pub mod net;
 mod ports;
+pub mod process;
 
 pub use ports::free_port;
 

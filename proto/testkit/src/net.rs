@@ -1,12 +1,11 @@
 //! A test network of namespaces with real sockets: a node, two pods behind it and an external client.
 
-use nix::sched::{CloneFlags, setns};
+use crate::namespace::{Namespaces, run_line};
 use std::collections::BTreeMap;
 use std::io::{ErrorKind, Read as _, Write as _};
 use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 /// How long to wait before treating a connection attempt as dropped. Longer than any response takes in this network,
@@ -17,19 +16,16 @@ pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The network namespaces of the node, its pods and the client. They are deleted on drop.
 pub struct Net {
-    prefix: String,
+    namespaces: Namespaces,
 }
 
 impl Net {
     /// Creates the namespaces `node`, `pod1`, `pod2` and `out`, and starts the pods' servers.
     pub fn build(tag: &str) -> Self {
-        // `cargo test` runs many tests in one process, and their tags may repeat.
-        static CREATED: AtomicU32 = AtomicU32::new(0);
         assert_prerequisites();
-        let net = Self { prefix: format!("fl{}-{}{tag}", std::process::id(), CREATED.fetch_add(1, Ordering::Relaxed)) };
+        let net = Self { namespaces: Namespaces::new(tag) };
         for name in ["node", "pod1", "pod2", "out"] {
-            sh(&format!("ip netns add {}", net.name(name)));
-            sh(&format!("ip -n {} link set lo up", net.name(name)));
+            net.namespaces.add(name).unwrap();
             // Skip duplicate address detection, which delays link-local addresses by a second.
             sh(&format!("ip netns exec {} sysctl -qw net.ipv6.conf.default.accept_dad=0", net.name(name)));
         }
@@ -71,22 +67,17 @@ impl Net {
 
     /// Returns the name of a namespace as `ip netns` lists it.
     pub fn name(&self, name: &str) -> String {
-        format!("{}{name}", self.prefix)
+        self.namespaces.name(name)
     }
 
     /// Returns the file that refers to a namespace.
     pub fn path(&self, name: &str) -> PathBuf {
-        PathBuf::from(format!("/run/netns/{}", self.name(name)))
+        self.namespaces.path(name)
     }
 
     /// Runs `work` on a new thread inside a namespace.
     pub fn inside<T: Send>(&self, name: &str, work: impl FnOnce() -> T + Send) -> T {
-        let namespace = std::fs::File::open(self.path(name)).unwrap();
-        let enter_and_work = || {
-            setns(&namespace, CloneFlags::CLONE_NEWNET).unwrap();
-            work()
-        };
-        std::thread::scope(|scope| scope.spawn(enter_and_work).join().unwrap())
+        self.namespaces.inside(name, work)
     }
 
     /// Starts a pod's servers. TCP 8080 responds with the pod's name and the peer's address, UDP 8053 responds with the
@@ -159,16 +150,7 @@ impl Net {
     }
 }
 
-impl Drop for Net {
-    fn drop(&mut self) {
-        for name in ["pod1", "pod2", "out", "node"] {
-            let _ = Command::new("ip").args(["netns", "del", &self.name(name)]).output();
-        }
-    }
-}
-
 fn assert_prerequisites() {
-    assert!(nix::unistd::geteuid().is_root(), "the kernel tests need root: run them as root (sudo make test)");
     for (program, package) in [
         ("ip", "iproute2"),
         ("iptables-nft-save", "iptables"),
@@ -204,8 +186,5 @@ pub fn poll_until<T: std::fmt::Debug>(
 
 /// Runs a command line, split at spaces, and returns its output. Panics if the command fails.
 pub fn sh(line: &str) -> String {
-    let args: Vec<&str> = line.split(' ').collect();
-    let output = Command::new(args[0]).args(&args[1..]).output().unwrap_or_else(|error| panic!("{line}: {error}"));
-    assert!(output.status.success(), "{line}: {}", String::from_utf8_lossy(&output.stderr));
-    String::from_utf8_lossy(&output.stdout).into_owned()
+    run_line(line).unwrap()
 }

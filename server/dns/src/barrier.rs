@@ -7,8 +7,9 @@
 
 use crate::config::Consistency;
 use crate::source::ZoneSource;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::mutant::{self, Mutant};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -81,7 +82,7 @@ impl Barrier {
             // Even a local answer is stale until the stored zone has been confirmed once.
             return Ticket(1);
         }
-        let mut next = self.next();
+        let mut next = self.next.locked();
         let (ticket, was_wanted) = (Ticket(next.number), std::mem::replace(&mut next.is_wanted, true));
         drop(next);
         if !was_wanted {
@@ -118,12 +119,8 @@ impl Barrier {
         }
     }
 
-    fn next(&self) -> MutexGuard<'_, NextRound> {
-        self.next.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     async fn until_wanted(&self) {
-        while !self.next().is_wanted {
+        while !self.next.locked().is_wanted {
             self.wake.notified().await;
         }
     }
@@ -131,7 +128,7 @@ impl Barrier {
     /// Runs one round and returns whether it succeeded within `wait`, which it adjusts for the next round.
     async fn round(&self, source: &dyn ZoneSource, wait: &mut Duration) -> bool {
         let round = {
-            let mut next = self.next();
+            let mut next = self.next.locked();
             (next.number, next.is_wanted) = (next.number + 1, false);
             next.number - 1
         };

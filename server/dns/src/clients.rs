@@ -4,9 +4,10 @@
 use crate::config::LocalNetworksFn;
 use crate::data::ZoneData;
 use crate::node_local::NODE_LOCAL_ADDRESS;
+use fairlead_proto::lock::MutexExt as _;
 use ipnet::IpNet;
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 /// The host's networks are read again for a client outside them, but not more often than this.
@@ -50,7 +51,7 @@ impl TrustedClients {
 
     fn in_local_network(&self, matches: impl Fn(&IpNet) -> bool) -> bool {
         let Some(read) = &self.read_local else { return false };
-        let mut local = self.local.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut local = self.local.locked();
         if let Some(local) = &*local {
             let (found, age) = (local.networks.iter().any(&matches), local.read_at.elapsed());
             if age < local.pause || (found && age < MAX_AGE) {

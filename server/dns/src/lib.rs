@@ -16,10 +16,13 @@
 pub mod answer;
 mod barrier;
 mod clients;
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub mod compat;
 mod config;
 mod data;
+#[cfg(any(test, feature = "fixtures"))]
+pub mod exchange;
 #[cfg(test)]
 mod fixtures;
 pub mod forward;

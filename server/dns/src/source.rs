@@ -1,8 +1,9 @@
 //! The interface between a DNS server and the task that keeps its zone current.
 
 use crate::data::ZoneData;
+use fairlead_proto::lock::ignore_poison;
 use futures::future::BoxFuture;
-use std::sync::{PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{RwLock, RwLockReadGuard, RwLockWriteGuard};
 
 /// The error of a failed linearizable read.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -36,18 +37,18 @@ impl SharedZone {
 
     /// Locks the zone for reading.
     pub fn read(&self) -> RwLockReadGuard<'_, ZoneData> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner)
+        ignore_poison(self.0.read())
     }
 
     /// Locks the zone for an update.
     pub fn write(&self) -> RwLockWriteGuard<'_, ZoneData> {
-        self.0.write().unwrap_or_else(PoisonError::into_inner)
+        ignore_poison(self.0.write())
     }
 
     /// Returns the zone.
     #[must_use]
     pub fn into_inner(self) -> ZoneData {
-        self.0.into_inner().unwrap_or_else(PoisonError::into_inner)
+        ignore_poison(self.0.into_inner())
     }
 
     /// Replaces the zone. The old one is freed after the lock is released.

@@ -2,6 +2,7 @@
 
 use hickory_proto::rr::Name;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::zone::*;
 

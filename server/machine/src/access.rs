@@ -5,6 +5,7 @@
 
 use fairlead_proto::internal::v1::{AccessRecord, PutAccess, access_record};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::access::*;
 

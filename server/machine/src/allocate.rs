@@ -8,6 +8,7 @@ use ipnet::IpNet;
 use rpds::RedBlackTreeMapSync;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::allocate::*;
 

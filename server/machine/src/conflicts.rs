@@ -44,7 +44,7 @@ pub(super) fn update_node_condition(state: &State, node: &mut Node, now: &str) {
     let message = if old.is_some_and(|old| pod_cidrs(old) == pod_cidrs(node)) {
         old_conditions
             .iter()
-            .find(|condition| condition.r#type == CIDR_CONFLICT && condition.status == "True")
+            .find(|condition| condition.r#type == CIDR_CONFLICT && condition.is_true())
             .map(|condition| condition.message.clone())
     } else {
         find_cidr_conflict(state, node)

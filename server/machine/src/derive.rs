@@ -100,7 +100,7 @@ pub(super) fn without_selector(record: &Endpoints) -> Endpoints {
 /// Returns true if the servers derive this Service's endpoints: it has a selector and is not of type ExternalName.
 #[must_use]
 pub fn is_derived(service: &Service) -> bool {
-    service.spec.as_ref().is_some_and(|spec| !spec.selector.is_empty() && spec.r#type != "ExternalName")
+    service.spec.as_ref().is_some_and(|spec| !spec.selector.is_empty() && !spec.is_external_name())
 }
 
 /// Returns true if the pod is in the Service's namespace and matches its selector.
@@ -175,7 +175,7 @@ fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, location: Locatio
     let metadata = pod.metadata.as_ref()?;
     let spec = pod.spec.as_ref();
     let service_metadata = service.metadata.as_ref()?;
-    let serving = has_condition(pod_conditions(pod), "Ready");
+    let serving = pod.is_ready();
     let terminating = !metadata.deletion_timestamp.is_empty() || node.is_some_and(is_draining);
     let spec_in_subdomain =
         spec.filter(|spec| spec.subdomain == service_metadata.name && metadata.namespace == service_metadata.namespace);
@@ -211,7 +211,7 @@ pub(super) fn metadata(service: &Service) -> ObjectMeta {
     let empty = ObjectMeta::default();
     let service_metadata = service.metadata.as_ref().unwrap_or(&empty);
     let mut labels = service_metadata.labels.clone();
-    if service.spec.as_ref().is_some_and(|spec| spec.cluster_ip == "None") {
+    if service.spec.as_ref().is_some_and(|spec| spec.is_headless()) {
         labels.insert(HEADLESS_LABEL.to_owned(), String::new());
     } else {
         labels.remove(HEADLESS_LABEL);
@@ -265,7 +265,7 @@ pub fn is_finished(pod: &Pod) -> bool {
 
 /// Returns true if the condition is present with status True.
 pub(super) fn has_condition(conditions: &[Condition], name: &str) -> bool {
-    conditions.iter().any(|condition| condition.r#type == name && condition.status == "True")
+    conditions.iter().any(|condition| condition.r#type == name && condition.is_true())
 }
 
 fn pod_conditions(pod: &Pod) -> &[Condition] {
@@ -292,7 +292,7 @@ fn is_in_former_range(node: &Node, address: IpAddr) -> bool {
 pub(super) fn is_lost(node: &Node, rules: Rules) -> bool {
     let keeps_connections = |reason: &str| matches!(reason, AGENT_NOT_RESPONDING | HOST_UNREACHABLE | NODE_SHUTDOWN);
     let conditions = node.status.iter().flat_map(|status| &status.conditions);
-    let mut unknown = conditions.filter(|condition| condition.r#type == "Ready" && condition.status == "Unknown");
+    let mut unknown = conditions.filter(|condition| condition.is_readiness() && condition.status == "Unknown");
     unknown.any(|condition| !(rules.outages && keeps_connections(&condition.reason)))
 }
 

@@ -18,7 +18,7 @@ const SINGLE_STACK: &str = "SingleStack";
 /// Returns every requested value that contradicts the policy or that the cluster does not support.
 pub(super) fn fill(state: &State, spec: &mut ServiceSpec, old: Option<&ServiceSpec>) -> Result<(), Vec<Invalid>> {
     let ranges = state.addresses();
-    let headless = is_headless(spec);
+    let headless = spec.is_headless();
     let requested_policy = spec.ip_family_policy.as_deref();
     let stored_policy = old.and_then(|old| old.ip_family_policy.as_deref());
     let policy = match requested_policy.or(stored_policy) {
@@ -116,11 +116,6 @@ fn check_cluster_support(spec: &ServiceSpec, policy: &str, ranges: &Ranges) -> V
         }
     }
     problems
-}
-
-/// Returns true if the Service is headless: it has no ClusterIP, and clients find its pods through DNS.
-pub fn is_headless(spec: &ServiceSpec) -> bool {
-    spec.cluster_ip == "None" || spec.cluster_ips.first().is_some_and(|first| first == "None")
 }
 
 /// Formats a list as JSON, as Kubernetes does in error messages.

@@ -21,12 +21,13 @@ use crate::change::encode_event;
 use crate::chunked_queue::ChunkedQueue;
 use crate::{Change, Encoded, Packed, is_stored_decoded};
 use fairlead_proto::internal::v1::StoredEvent;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Kind, Object};
 use partial_records::{Complete, PartialRecords};
 use rpds::RedBlackTreeMapSync;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// Maximum number of events in the history.
 pub const MAX_HISTORY_EVENTS: u64 = 16_384;
@@ -72,7 +73,7 @@ impl Event {
 
     /// Returns the change, which is partial if the event is.
     fn change(&self, revision: u64) -> Arc<Change> {
-        let cached = self.decoded.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let cached = self.decoded.locked().clone();
         cached.unwrap_or_else(|| {
             let [old, new] = match &self.partial {
                 Some(partial) => partial.decode(self.complete()).map(Some),
@@ -86,7 +87,7 @@ impl Event {
 
     /// Returns the complete object as it was before this event.
     fn old_object(&self) -> Option<ObjectRef> {
-        let cached = self.decoded.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let cached = self.decoded.locked().clone();
         cached.map_or_else(|| self.old.as_ref().map(Packed::decode), |change| change.complete_old())
     }
 
@@ -172,7 +173,7 @@ impl History {
         while count > 1 && (count > DECODED_EVENTS || bytes > DECODED_BYTES) {
             count -= 1;
             if let Some(event) = self.events.get(revision.saturating_sub(count)) {
-                event.decoded.lock().unwrap_or_else(PoisonError::into_inner).take();
+                event.decoded.locked().take();
                 bytes = bytes.saturating_sub(event.decoded_bytes());
             }
         }

@@ -57,6 +57,7 @@ mod state;
 mod transaction;
 pub mod version;
 
+#[cfg(not(without_compat))]
 mod compat;
 #[cfg(any(test, feature = "fixtures"))]
 #[allow(missing_docs, clippy::expect_used, clippy::new_without_default, clippy::panic, clippy::unwrap_used)]
@@ -69,7 +70,6 @@ pub use apply::{apply, apply_partial};
 pub use change::{Change, Encoded};
 pub use delete::{BUILTIN_NAMESPACES, check_delete_preconditions};
 pub use derive::{ADDRESS_CONFLICT, CIDR_CONFLICT, IPV6_CONFLICT};
-pub use families::is_headless;
 pub use outcome::modified;
 pub use packed::{Packed, StoredObject, is_stored_decoded};
 pub use records::DecodeError;
@@ -77,5 +77,6 @@ pub use snapshot::Snapshot;
 pub use state::{FORMAT_VERSION, Settings, State};
 pub use version::MACHINE_VERSION;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::*;

@@ -17,6 +17,7 @@ use crate::{State, hosts, node_addresses, outcome, readdress};
 use fairlead_proto::convert::{label_value_problem, qualified_name_problems};
 use fairlead_proto::internal::v1::{LeaseEpoch, NodeUp, Rejection, ReportPods, ReportedPod};
 use fairlead_proto::manifest::set_kubelet_port;
+use fairlead_proto::model::READY;
 use fairlead_proto::model::{Invalid, Key};
 use fairlead_proto::v1::{Condition, Kind, Node, ObjectMeta, Pod, PodIp, WriteEffect};
 use ipnet::IpNet;
@@ -112,7 +113,7 @@ fn report_pod(txn: &mut Transaction<'_>, pod: &Pod, reported: &ReportedPod, host
     }
     let ready = if reported.ready && !reported.terminated { "True" } else { "False" };
     let message = truncate_message(&reported.message);
-    for name in ["ContainersReady", "Ready"] {
+    for name in ["ContainersReady", READY] {
         set_condition(&mut status.conditions, condition(name, ready, &reported.reason, message, &now));
     }
     txn.write(pod.into()).is_some()
@@ -135,7 +136,7 @@ fn finish_termination(txn: &mut Transaction<'_>, mut pod: Pod, now: &str) -> boo
         metadata.deletion_grace_period_seconds = Some(0);
     }
     let status = pod.status.get_or_insert_default();
-    set_condition(&mut status.conditions, condition("Ready", "False", "PodTerminated", "", now));
+    set_condition(&mut status.conditions, condition(READY, "False", "PodTerminated", "", now));
     let object = pod.into();
     if removable(txn.state, &object) == Removable::Now {
         txn.remove(&object.key()).is_some()
@@ -214,7 +215,7 @@ fn update_node(node: &mut Node, command: &NodeUp, now: &str) {
     let status = node.status.get_or_insert_default();
     set_condition(
         &mut status.conditions,
-        condition("Ready", "True", "AgentReady", "the node's agent renews its lease", now),
+        condition(READY, "True", "AgentReady", "the node's agent renews its lease", now),
     );
 }
 

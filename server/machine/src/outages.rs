@@ -15,6 +15,7 @@ use crate::outcome::CommandResult;
 use crate::transaction::Transaction;
 use fairlead_proto::internal::v1::{ExpireNode, LeaseEpoch, NodeOutage};
 use fairlead_proto::model::ObjectRef;
+use fairlead_proto::model::READY;
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::v1::{Condition, WriteEffect};
 
@@ -55,7 +56,7 @@ fn severity(outage: NodeOutage) -> u8 {
 /// the `replaced` outage gave it.
 fn mark_pods(txn: &mut Transaction<'_>, node: &str, not_ready: &Condition, replaced: Option<&Condition>) {
     let has_own_reason = |existing: &Condition| {
-        existing.r#type == "Ready"
+        existing.is_readiness()
             && existing.status == "False"
             && replaced.is_none_or(|replaced| replaced.reason != existing.reason)
     };
@@ -79,7 +80,7 @@ fn node_condition(outage: NodeOutage, now: &str) -> Condition {
         NodeOutage::Shutdown => (NODE_SHUTDOWN, "the node's host is shutting down"),
         NodeOutage::Lost => ("NodeStatusUnknown", "the node's agent stopped renewing its lease"),
     };
-    condition("Ready", "Unknown", reason, message, now)
+    condition(READY, "Unknown", reason, message, now)
 }
 
 /// Returns the Ready condition that an outage gives to the node's pods, or `None` if they stay as they are.
@@ -90,5 +91,5 @@ fn pod_condition(node: &str, outage: NodeOutage, now: &str) -> Option<Condition>
         NodeOutage::Shutdown => (NODE_SHUTDOWN, format!("the host of node {node:?} is shutting down")),
         NodeOutage::Lost => ("NodeLost", format!("node {node:?} is silent: its pods are not known to be ready")),
     };
-    Some(condition("Ready", "False", reason, &message, now))
+    Some(condition(READY, "False", reason, &message, now))
 }

@@ -4,13 +4,14 @@
 
 use crate::large_endpoints::{LargeEndpoints, as_large};
 use bytes::Bytes;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::model::ObjectRef;
 use fairlead_proto::v1::{Kind, Object};
 use memchr::memmem;
 use prost::Message as _;
 use std::borrow::Cow;
 use std::fmt;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 
 /// Maximum number of objects in a [`DecodeCache`].
 const CACHE_CAPACITY: usize = 512;
@@ -201,9 +202,7 @@ impl DecodeCache {
     /// Returns the cached object for `packed`, or decodes and caches it.
     pub fn get_or_decode(&self, packed: &Packed) -> ObjectRef {
         let Some(set) = self.set_for(packed) else { return packed.decode() };
-        if let Some((_, object)) =
-            set.lock().unwrap_or_else(PoisonError::into_inner).iter().flatten().find(|(bytes, _)| bytes.ptr_eq(packed))
-        {
+        if let Some((_, object)) = set.locked().iter().flatten().find(|(bytes, _)| bytes.ptr_eq(packed)) {
             return object.clone();
         }
         let object = packed.decode();
@@ -214,7 +213,7 @@ impl DecodeCache {
     /// Caches `object` as the decoded form of `packed`, evicting the oldest entry if the set is full.
     pub fn insert(&self, packed: &Packed, object: &ObjectRef) {
         if let Some(set) = self.set_for(packed) {
-            let mut entries = set.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut entries = set.locked();
             let free = entries.iter().position(Option::is_none).unwrap_or(CACHE_WAYS - 1);
             entries[..=free].rotate_right(1);
             let evicted = entries[0].replace((packed.clone(), object.clone()));
@@ -226,7 +225,7 @@ impl DecodeCache {
     /// Removes the entry of an object that was replaced or deleted, because some objects are large.
     pub fn remove(&self, packed: &Packed) {
         let Some(set) = self.set_for(packed) else { return };
-        let mut entries = set.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = set.locked();
         let removed = entries.each_mut().map(|entry| entry.take_if(|(bytes, _)| bytes.ptr_eq(packed)));
         drop(entries);
         drop(removed);

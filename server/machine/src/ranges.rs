@@ -10,6 +10,7 @@ use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::ranges::*;
 

@@ -9,7 +9,6 @@
 
 use crate::allocate::{AddressPool, Pool, seed};
 use crate::families::format_list;
-use crate::families::is_headless;
 use crate::ranges::{Stack, family_of};
 use crate::reservations::Reservation;
 use crate::state::{cluster_addresses, node_ports};
@@ -17,6 +16,7 @@ use crate::version::{APPLICATIONS_VERSION, RECORDS_VERSION};
 use crate::{State, families, outcome};
 use fairlead_proto::convert::needs::{drop_unneeded, needs_cluster_ip, needs_health_port, needs_node_ports};
 use fairlead_proto::internal::v1::Rejection;
+use fairlead_proto::model::{CLUSTER_IP_NONE, ServiceType};
 use fairlead_proto::model::{Invalid, Key};
 use fairlead_proto::v1::{FieldProblem, Service, ServiceSpec};
 use std::collections::{BTreeMap, BTreeSet};
@@ -66,7 +66,7 @@ pub(super) fn keep_allocations(state: &State, new: &mut Service, old: &Service) 
         spec.health_check_node_port = old.health_check_node_port;
     }
     drop_unneeded(spec, old);
-    if spec.r#type != "LoadBalancer"
+    if !spec.is_load_balancer()
         && let Some(status) = &mut new.status
     {
         status.load_balancer = None;
@@ -81,7 +81,7 @@ pub(super) fn complete(state: &State, service: &mut Service, old: Option<&Servic
     let name = metadata.map(|metadata| [&metadata.namespace, "/", &metadata.name].concat()).unwrap_or_default();
     let spec = service.spec.get_or_insert_default();
     if spec.r#type.is_empty() {
-        spec.r#type = "ClusterIP".to_owned();
+        spec.r#type = ServiceType::ClusterIp.as_str().to_owned();
     }
     if needs_cluster_ip(spec) {
         if spec.cluster_ips.is_empty() && !spec.cluster_ip.is_empty() {
@@ -127,7 +127,8 @@ fn check_health_port(spec: &ServiceSpec, old: Option<&ServiceSpec>) -> Option<In
 /// Returns true if missing NodePorts are allocated automatically. A LoadBalancer Service can opt out, but still gets
 /// the NodePorts that it requests explicitly.
 fn allocates_node_ports(spec: &ServiceSpec) -> bool {
-    needs_node_ports(spec) && (spec.r#type == "NodePort" || spec.allocate_load_balancer_node_ports != Some(false))
+    needs_node_ports(spec)
+        && (spec.service_type() == Some(ServiceType::NodePort) || spec.allocate_load_balancer_node_ports != Some(false))
 }
 
 fn carry_addresses(spec: &mut ServiceSpec, old: &ServiceSpec) {
@@ -175,9 +176,9 @@ fn allocate_addresses(
     if !needs_cluster_ip(spec) {
         return Ok(());
     }
-    if is_headless(spec) {
-        spec.cluster_ip = "None".to_owned();
-        spec.cluster_ips = vec!["None".to_owned()];
+    if spec.is_headless() {
+        spec.cluster_ip = CLUSTER_IP_NONE.to_owned();
+        spec.cluster_ips = vec![CLUSTER_IP_NONE.to_owned()];
         return Ok(());
     }
     let mut problems = Vec::new();

@@ -11,6 +11,7 @@ use fairlead_proto::v1::{Endpoint, EndpointPort, EndpointSlice, Endpoints, Slice
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::slices::*;
 

@@ -14,6 +14,7 @@ use fairlead_proto::model::annotations::{
 };
 use fairlead_proto::v1::{Endpoints, HostReport, Kind, Object, ObjectKey, Service};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::version::*;
 
@@ -39,14 +40,14 @@ pub const RECORDS_VERSION: u32 = 12;
 
 /// The machine version from which a Layer2 address has successors and is probed before it is used, and the choice of
 /// owners takes unserved Services and terminating endpoints into account.
-pub const TAKEOVER_VERSION: u32 = 13;
+pub(crate) const TAKEOVER_VERSION: u32 = 13;
 
 /// The machine version from which a namespace has limits, a node owns its addresses, and no request postpones a
 /// deletion.
 pub const LIMITS_VERSION: u32 = 14;
 
 /// The machine version from which the state records the identity of its history.
-pub const HISTORY_VERSION: u32 = 15;
+pub(crate) const HISTORY_VERSION: u32 = 15;
 
 /// The machine version from which ServiceAccounts, the RBAC kinds and four more record kinds are stored, Services can
 /// close the connections to endpoints that are not ready, a Node's `status.daemonEndpoints` has the port of its agent's
@@ -54,7 +55,7 @@ pub const HISTORY_VERSION: u32 = 15;
 pub const APPLICATIONS_VERSION: u32 = 16;
 
 /// The machine version from which the servers allocate the ranges of the pod network.
-pub const POD_NETWORK_VERSION: u32 = 17;
+pub(crate) const POD_NETWORK_VERSION: u32 = 17;
 
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
 /// [`MACHINE_VERSION`] and adding a case here.

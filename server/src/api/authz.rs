@@ -15,6 +15,7 @@ use fairlead_proto::model::{DEFAULT_NAMESPACE, Key};
 use fairlead_proto::v1::{Kind, Problem};
 use tonic::{Code, Status};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::api::authz::*;
 

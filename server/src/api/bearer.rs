@@ -27,6 +27,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 use tonic::{Code, Status};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::api::bearer::*;
 

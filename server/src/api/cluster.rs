@@ -6,7 +6,7 @@ use crate::api::history;
 use crate::api::watch::events;
 use crate::cluster;
 use crate::cluster::Nodes;
-use crate::machine::{Snapshot, State, is_headless};
+use crate::machine::{Snapshot, State};
 use crate::raft::membership::describe_member_outside_raft;
 use crate::raft::{Consensus, ReadError};
 use crate::sync::session::Sessions;
@@ -24,6 +24,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tonic::{Request, Response, Status};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::api::cluster::*;
 
@@ -158,6 +159,7 @@ impl cluster_server::Cluster for ClusterService {
             alarms: alarms.into_iter().collect(),
             server: self.consensus.status().name,
             version: env!("CARGO_PKG_VERSION").to_owned(),
+            commit: fairlead_proto::build_info::commit().to_owned(),
             cluster_domain: self.sessions.cluster_domain.clone(),
             machine_version: snapshot.state.machine_version(),
             service_cidr: snapshot.state.settings().service_cidr.clone(),
@@ -240,7 +242,8 @@ fn headless_services(state: &State, services: &[String]) -> Vec<HeadlessService>
     let describe = |path: &String| {
         let (namespace, name) = path.split_once('/')?;
         let service = state.get(&Key::new(Kind::Service, namespace, name))?;
-        let is_headless = service.as_service().and_then(|service| service.spec.as_ref()).is_some_and(is_headless);
+        let is_headless =
+            service.as_service().and_then(|service| service.spec.as_ref()).is_some_and(|spec| spec.is_headless());
         let record = state.get(&Key::new(Kind::Endpoints, namespace, name));
         let record = record.as_ref().and_then(|object| object.as_endpoints());
         let endpoints = record.map(|record| record.endpoints.as_slice()).unwrap_or_default();

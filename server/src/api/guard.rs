@@ -11,12 +11,13 @@ use crate::api::{authz, status};
 use crate::pki::Identity;
 use crate::raft::Consensus;
 use crate::transport::listener::Caller;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::Problem;
 use http_body::{Body as _, Frame};
 use metrics::{Counter, Histogram};
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tonic::body::Body;
@@ -229,12 +230,7 @@ fn record_call_metrics(rpc: &'static str, response: &http::Response<Body>, elaps
     };
     let (calls, latency) = match response.headers().get(Status::GRPC_STATUS).and_then(|code| code.to_str().ok()) {
         Some(code) => metrics_for(code),
-        None => SUCCESS_METRICS
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .entry(rpc)
-            .or_insert_with(|| metrics_for("0"))
-            .clone(),
+        None => SUCCESS_METRICS.locked().entry(rpc).or_insert_with(|| metrics_for("0")).clone(),
     };
     calls.increment(1);
     latency.record(elapsed.as_secs_f64());

@@ -3,12 +3,13 @@
 
 use crate::pki::Identity;
 use bytes::Bytes;
+use fairlead_proto::lock::MutexExt as _;
 use http_body::{Body, Frame, SizeHint};
 use http_body_util::BodyExt as _;
 use std::collections::HashMap;
 use std::error::Error;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -56,17 +57,13 @@ impl InflightLimiter {
     pub fn try_acquire(self: &Arc<Self>, identity: &Identity, read_only: bool) -> Option<InflightPermit> {
         let limit = if *identity == Identity::Unsecured { MAX_REQUESTS_UNSECURED } else { MAX_REQUESTS_PER_IDENTITY };
         let identity = identity.principal();
-        let mut state = self.lock();
+        let mut state = self.0.locked();
         let usage = state.by_identity.entry(identity.clone()).or_default();
         if usage.requests >= limit {
             return None;
         }
         usage.requests += 1;
         Some(InflightPermit { limiter: self.clone(), identity, read_only, unread_bytes: 0 })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, LimiterState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -87,7 +84,7 @@ impl InflightPermit {
 
     /// Counts the response `body` as an open stream instead. Returns `None` if the identity has too many.
     pub(crate) fn into_stream<B: Body>(self, body: B) -> Option<impl Body<Data = B::Data, Error = B::Error>> {
-        let mut state = self.limiter.lock();
+        let mut state = self.limiter.0.locked();
         let streams = state.streams.entry(self.identity.clone()).or_default();
         if *streams >= MAX_STREAMS_PER_IDENTITY && self.identity != Identity::Unsecured {
             return None;
@@ -110,7 +107,7 @@ impl InflightPermit {
             return true;
         }
         let limit = if self.identity == Identity::Unsecured { MAX_UNREAD_BYTES } else { MAX_UNREAD_BYTES_PER_IDENTITY };
-        let mut state = self.limiter.lock();
+        let mut state = self.limiter.0.locked();
         let total = state.unread_bytes + bytes;
         let Some(usage) = state.by_identity.get_mut(&self.identity) else { return false };
         if self.read_only && usage.unread_bytes > 0 && (usage.unread_bytes + bytes > limit || total > MAX_UNREAD_BYTES)
@@ -126,7 +123,7 @@ impl InflightPermit {
 
 impl Drop for InflightPermit {
     fn drop(&mut self) {
-        let mut state = self.limiter.lock();
+        let mut state = self.limiter.0.locked();
         state.unread_bytes -= self.unread_bytes;
         if let Some(usage) = state.by_identity.get_mut(&self.identity) {
             usage.requests -= 1;
@@ -146,7 +143,7 @@ struct OpenStream {
 
 impl Drop for OpenStream {
     fn drop(&mut self) {
-        let mut state = self.limiter.lock();
+        let mut state = self.limiter.0.locked();
         match state.streams.get_mut(&self.identity) {
             Some(streams) if *streams > 1 => *streams -= 1,
             _ => _ = state.streams.remove(&self.identity),
@@ -230,7 +227,7 @@ impl<B: Body<Data = Bytes> + Unpin + Send + 'static> PermitBody<B> {
 
 /// Drops a response that is still unread. This needs a timer, because the body of a stalled stream is never polled.
 fn expire_if_unread<B>(state: &Mutex<LargeBodyState<B>>) {
-    let mut state = state.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut state = state.locked();
     if matches!(*state, LargeBodyState::Waits(..)) {
         *state = LargeBodyState::Late;
         metrics::counter!("fairlead_api_untaken_answers_total").increment(1);
@@ -279,14 +276,14 @@ where
     fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BoxError>>> {
         match &mut *self {
             Self::Small(body, _) => Pin::new(body).poll_frame(cx).map_err(Into::into),
-            Self::Large(state) => state.lock().unwrap_or_else(PoisonError::into_inner).poll(cx),
+            Self::Large(state) => state.locked().poll(cx),
         }
     }
 
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Small(body, _) => body.is_end_stream(),
-            Self::Large(state) => match &*state.lock().unwrap_or_else(PoisonError::into_inner) {
+            Self::Large(state) => match &*state.locked() {
                 LargeBodyState::Waits(body, remaining, _) => remaining.is_empty() && body.is_end_stream(),
                 LargeBodyState::Taken => true,
                 LargeBodyState::Late => false,
@@ -297,7 +294,7 @@ where
     fn size_hint(&self) -> SizeHint {
         match self {
             Self::Small(body, _) => body.size_hint(),
-            Self::Large(state) => match &*state.lock().unwrap_or_else(PoisonError::into_inner) {
+            Self::Large(state) => match &*state.locked() {
                 LargeBodyState::Waits(body, remaining, _) if remaining.is_empty() => body.size_hint(),
                 _ => SizeHint::default(),
             },
@@ -322,7 +319,7 @@ mod tests {
         streams.pop();
         assert!(open("greedy").is_some());
         drop(streams);
-        assert!(limiter.lock().streams.is_empty());
+        assert!(limiter.0.locked().streams.is_empty());
     }
 
     #[test]
@@ -342,7 +339,7 @@ mod tests {
         permits.pop();
         assert!(limiter.try_acquire(&node, true).is_some());
         drop(permits);
-        assert!(limiter.lock().by_identity.is_empty(), "idle identities must not be tracked");
+        assert!(limiter.0.locked().by_identity.is_empty(), "idle identities must not be tracked");
     }
 
     #[test]
@@ -371,7 +368,7 @@ mod tests {
                 && second.try_reserve(SMALL_RESPONSE_BYTES + 1)
         );
         drop((second, other, more));
-        let state = limiter.lock();
+        let state = limiter.0.locked();
         assert_eq!((state.unread_bytes, state.by_identity.len()), (0, 0));
     }
 
@@ -398,7 +395,7 @@ mod tests {
         let mut unread_body = new_body();
         assert_eq!(next(&mut unread_body).await, Some(Ok(CHUNK_BYTES)));
         tokio::time::sleep(RESPONSE_READ_TIMEOUT + Duration::from_secs(1)).await;
-        assert_eq!(limiter.lock().unread_bytes, 0, "the reserved bytes must be released");
+        assert_eq!(limiter.0.locked().unread_bytes, 0, "the reserved bytes must be released");
         assert!(next(&mut unread_body).await.unwrap().unwrap_err().contains("did not read the response in time"));
     }
 }

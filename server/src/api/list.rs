@@ -12,6 +12,7 @@ use prost::Message as _;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::api::list::*;
 

@@ -3,8 +3,9 @@
 //! Each identity queues behind its own lists first, so a caller that sends many delays others by at most a list or two.
 
 use crate::pki::Identity;
+use fairlead_proto::lock::MutexExt as _;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
 
 /// Maximum number of lists built concurrently.
@@ -43,7 +44,7 @@ impl ListLimiter {
 
     /// Returns the semaphore for `identity`. Without TLS all callers share one identity, so it gets the full limit.
     fn identity_semaphore(&self, identity: &Identity) -> Arc<Semaphore> {
-        let mut per_identity = self.per_identity.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut per_identity = self.per_identity.locked();
         let identity = identity.principal();
         if let Some(semaphore) = per_identity.get(&identity).and_then(Weak::upgrade) {
             return semaphore;

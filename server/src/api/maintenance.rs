@@ -18,6 +18,7 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::api::maintenance::*;
 

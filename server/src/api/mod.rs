@@ -34,5 +34,6 @@ mod user_tokens;
 pub mod watch;
 pub mod workloads;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::api::*;

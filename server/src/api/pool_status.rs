@@ -9,7 +9,7 @@ fn assigned_condition(service: &Service) -> Option<&Condition> {
 
 /// Returns whether the status says that its load balancer addresses are from a pool.
 pub(super) fn is_assigned(service: &Service) -> bool {
-    assigned_condition(service).is_some_and(|condition| condition.status == "True")
+    assigned_condition(service).is_some_and(|condition| condition.is_true())
 }
 
 /// Returns why the Service is waiting for an address, if it is.

@@ -10,6 +10,7 @@ use fairlead_proto::v1::{FieldProblem, Problem};
 use prost::Message as _;
 use tonic::{Code, Status};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::api::status::*;
 

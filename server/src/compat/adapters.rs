@@ -2,6 +2,7 @@
 
 use crate::dns::{ReplicatedZone, changes};
 use crate::machine::{Snapshot, State};
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_server_dns::answer::{Answer, Query};
 use fairlead_server_dns::compat::message;
 use fairlead_server_dns::message::{Question, UnavailableReason};
@@ -9,7 +10,7 @@ use fairlead_server_dns::zone::Zone;
 use fairlead_server_dns::{Config, DnsError, Listeners, Options, ReadFailed, Role, SharedZone, ZoneData, ZoneSource};
 use futures::future::BoxFuture;
 use hickory_proto::op::ResponseCode;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use tokio_util::sync::CancellationToken;
 
 pub type ReadFn = Arc<dyn Fn() -> BoxFuture<'static, Result<Arc<Snapshot>, ReadFailed>> + Send + Sync>;
@@ -75,7 +76,7 @@ pub fn reply(zone: &Zone, question: &Question, view: View<'_>) -> (Vec<u8>, Resp
 fn zone_data(zone: &Zone, state: &State) -> Arc<ZoneData> {
     static LAST: Mutex<Option<(String, Arc<ZoneData>)>> = Mutex::new(None);
     let key = format!("{} {} {}", zone.apex, zone.ttl_seconds, state.digest_hex());
-    let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut last = LAST.locked();
     last.take_if(|(last_key, _)| *last_key != key);
     last.get_or_insert_with(|| (key, Arc::new(changes::build(zone, state, "")))).1.clone()
 }

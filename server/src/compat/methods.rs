@@ -604,3 +604,7 @@ impl crate::maintenance::quota::QuotaGate {
         Self::rejection_reason(self)
     }
 }
+
+// Released with these traits, which newer private fields lack.
+impl std::panic::UnwindSafe for crate::api::audit_log::Audit {}
+impl std::panic::RefUnwindSafe for crate::api::audit_log::Audit {}

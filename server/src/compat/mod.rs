@@ -1,13 +1,15 @@
-//! Paths and names of release 0.1.0 that have changed since, kept for programs written against it.
+//! Paths and names of earlier releases that have changed since, kept for programs written against them.
 //!
 //! The modules below mirror the released module tree, and the real modules re-export them as hidden items. Do not use
 //! them in this workspace. `jepsen/tests/released_api` checks that nothing is missing.
 #![allow(missing_docs, clippy::all)]
 
 pub(crate) mod adapters;
+mod lease;
 mod methods;
 
 pub mod api {
+    pub mod watches {}
 
     pub mod admit {
         pub use crate::api::admission::{
@@ -121,7 +123,8 @@ pub mod controller {
     }
 
     pub mod lease {
-        pub use crate::controller::lease::{LeaseDecision as Judgement, evaluate_leases as judge};
+        pub use crate::compat::lease::{evaluate_leases, evaluate_leases as judge, expire_leases};
+        pub use crate::controller::lease::LeaseDecision as Judgement;
         pub use crate::runtime::alarms::{ALARMS, Alarms};
         pub async fn run(
             consensus: crate::raft::Consensus,
@@ -132,7 +135,7 @@ pub mod controller {
             ),
             cancel: tokio_util::sync::CancellationToken,
         ) {
-            crate::controller::lease::expire_leases(consensus, proposer, progress, alarms, cancel).await
+            expire_leases(consensus, proposer, progress, alarms, cancel).await
         }
     }
 }

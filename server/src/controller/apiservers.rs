@@ -30,6 +30,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::controller::apiservers::*;
 

@@ -10,6 +10,7 @@ use fairlead_proto::internal::v1::{Delete, command};
 use fairlead_proto::v1::{Event, Kind};
 use tokio_util::sync::CancellationToken;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::controller::events::*;
 

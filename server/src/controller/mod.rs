@@ -14,5 +14,6 @@ pub(crate) mod orphaned_pods;
 pub mod overlaps;
 pub mod version;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::controller::*;

@@ -126,7 +126,7 @@ fn add_change(
 
 /// Returns whether the zone holds the endpoints of a Service.
 fn has_endpoints(service: Option<&Object>) -> bool {
-    service.and_then(|service| service.as_service()?.spec.as_ref()).is_some_and(|spec| spec.r#type != "ExternalName")
+    service.and_then(|service| service.as_service()?.spec.as_ref()).is_some_and(|spec| !spec.is_external_name())
 }
 
 /// Returns a Service with the ready endpoints of `record`, sorted and without duplicates. `Endpoint::ready` already accounts
@@ -135,7 +135,7 @@ fn zone_service(key: &Key, service: Option<ObjectRef>, record: Option<ObjectRef>
     let service = service?;
     let spec = service.as_service()?.spec.as_ref()?;
     let name = format!("{}.{}", key.name, key.namespace);
-    if spec.r#type == "ExternalName" {
+    if spec.is_external_name() {
         return Some(ZoneService { name, external_name: Some(spec.external_name.clone()), ..ZoneService::default() });
     }
     let all = record.iter().filter_map(|record| record.as_endpoints()).flat_map(|record| &record.endpoints);

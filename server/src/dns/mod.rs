@@ -11,5 +11,6 @@ mod service;
 pub use replicated::{ConsensusSource, ReplicatedZone};
 pub use service::NodeDnsService;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::dns::*;

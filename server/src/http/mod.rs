@@ -22,6 +22,7 @@ use hyper_util::service::TowerToHyperService;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::http::*;
 

@@ -11,11 +11,12 @@ use crate::transport::listener::Caller;
 use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::{Extension, Json, Router};
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Kind, MemberStatus};
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// Last known metrics addresses, by role and name.
 type AddressCache = BTreeMap<(&'static str, String), String>;
@@ -53,7 +54,7 @@ impl Discovery {
         let (members, overview) = tokio::join!(self.nodes.members(), self.nodes.overview());
         let agents = overview.nodes.into_iter().map(|node| (node.name, node.metrics_address));
         let mut targets = collect_targets(&self.consensus.local_snapshot().state, &members, agents);
-        apply_last_known(&mut targets, &mut self.last_known.lock().unwrap_or_else(PoisonError::into_inner));
+        apply_last_known(&mut targets, &mut self.last_known.locked());
         render_target_groups(self.scheme, &targets)
     }
 }

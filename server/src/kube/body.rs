@@ -7,6 +7,7 @@ use fairlead_kube::protobuf;
 use fairlead_proto::manifest::{self, ManifestError, ParsedDocument};
 use serde_json::Value;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::kube::body::*;
 

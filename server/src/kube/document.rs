@@ -72,7 +72,7 @@ fn root_paths() -> Value {
 fn build_info() -> discovery::BuildInfo<'static> {
     discovery::BuildInfo {
         git_version: concat!("v1.37.0+fairlead-", env!("CARGO_PKG_VERSION")),
-        git_commit: "",
+        git_commit: fairlead_proto::build_info::commit(),
         build_date: "",
         platform: PLATFORM.as_str(),
     }

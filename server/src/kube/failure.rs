@@ -8,6 +8,7 @@ use fairlead_proto::v1::{FieldProblem, Kind, Problem};
 use prost::Message as _;
 use serde_json::{Map, Value, json};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::kube::failure::*;
 

@@ -72,6 +72,7 @@ use std::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::kube::*;
 

@@ -89,9 +89,8 @@ pub(super) fn add_implied_fields(value: &mut Value, object: &Object) {
 /// Synthesizes the `containerStatuses` that a kubelet would report. Readiness is tracked per pod, so all containers
 /// share it.
 fn container_statuses(pod: &Pod) -> Value {
-    let (spec, status) = (pod.spec.as_ref(), pod.status.as_ref());
-    let conditions = status.map(|status| status.conditions.as_slice()).unwrap_or_default();
-    let ready = conditions.iter().any(|condition| condition.r#type == "Ready" && condition.status == "True");
+    let spec = pod.spec.as_ref();
+    let ready = pod.is_ready();
     let containers = spec.map(|spec| spec.containers.as_slice()).unwrap_or_default();
     let container_status = |container: &Container| {
         json!({

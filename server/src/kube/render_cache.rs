@@ -6,10 +6,11 @@ use crate::kube::view::View;
 use bytes::Bytes;
 use fairlead_kube::accept::MetaVersion;
 use fairlead_kube::table::{self, IncludeObject, Layout, TableKind};
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::model::ObjectRef;
 use serde_json::Value;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// Maximum size of one cache generation, in bytes. The cache holds two generations.
 const GENERATION_BYTES: usize = 24 << 20;
@@ -69,7 +70,7 @@ impl RenderCache {
     #[must_use]
     pub fn get_or_render(&self, view: View, format: ItemFormat, objects: &[ObjectRef]) -> Vec<Bytes> {
         let mut slots: Vec<Option<RenderedItems>> = {
-            let mut generations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut generations = self.0.locked();
             objects.iter().map(|object| generations.get(&(view, format, object.metadata().revision))).collect()
         };
         let mut new_entries = Vec::new();
@@ -87,7 +88,7 @@ impl RenderCache {
             }
         }
         if !new_entries.is_empty() {
-            let mut generations = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut generations = self.0.locked();
             for (key, items) in new_entries.into_iter().filter(|(key, _)| key.2 != 0) {
                 generations.insert(key, items);
             }

@@ -10,6 +10,7 @@ use fairlead_proto::model::Invalid;
 use fairlead_proto::v1::FieldValidation;
 use percent_encoding::percent_decode_str;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::kube::request::*;
 

@@ -14,6 +14,7 @@ use crate::machine::{Change, State};
 use fairlead_kube::kinds;
 use fairlead_kube::table::{Layout, TableKind};
 use fairlead_proto::manifest;
+use fairlead_proto::model::CLUSTER_IP_NONE;
 use fairlead_proto::model::selector::LabelSelector;
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{EventType, Kind, Object};
@@ -22,6 +23,7 @@ use std::collections::BTreeMap;
 
 pub use crate::kube::render::render;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::kube::view::*;
 
@@ -119,7 +121,7 @@ pub fn find_derived_slice(state: &State, key: &Key) -> Option<Value> {
 fn ip_addresses(object: &Object) -> Vec<Value> {
     let Some(spec) = object.as_service().and_then(|service| service.spec.as_ref()) else { return Vec::new() };
     let metadata = object.metadata();
-    let cluster_ips = spec.cluster_ips.iter().filter(|address| !address.is_empty() && *address != "None");
+    let cluster_ips = spec.cluster_ips.iter().filter(|address| !address.is_empty() && *address != CLUSTER_IP_NONE);
     let ip_address = |address: &String| {
         let family = if address.contains(':') { "IPv6" } else { "IPv4" };
         json!({

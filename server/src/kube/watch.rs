@@ -20,13 +20,14 @@ use axum::http::{HeaderValue, Response, header};
 use bytes::{BufMut as _, Bytes, BytesMut};
 use fairlead_kube::accept::ResponseFormat;
 use fairlead_kube::table::{self, IncludeObject};
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::model::ObjectRef;
 use fairlead_proto::v1::EventType;
 use futures::StreamExt as _;
 use rand::Rng as _;
 use serde_json::{Value, json};
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
@@ -223,7 +224,7 @@ impl WatchView for EventEncoder {
 
     fn initial<'a>(&'a self, snapshot: &'a Snapshot) -> Box<dyn Iterator<Item = Bytes> + Send + 'a> {
         let view = self.selector.view;
-        let synthetic = self.synthetic.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let synthetic = self.synthetic.locked().take();
         let synthetic = synthetic.into_iter().flatten().map(|value| self.encode_value(EventType::Added, &value));
         let objects =
             self.selector.bases.iter().flat_map(move |selection| stream::selected_objects(selection, snapshot));

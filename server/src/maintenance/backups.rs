@@ -7,9 +7,10 @@ use crate::raft::Consensus;
 use crate::runtime::alarms::Alarms;
 use crate::storage::backup;
 use crate::storage::encryption::Recipients;
-use std::fs::{self, File, OpenOptions};
+use fairlead_proto::fs::AtomicFile;
+use std::fs::{self, File};
 use std::io::{self, BufWriter, Write as _};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -232,18 +233,12 @@ fn write_atomically(
     name: &str,
     fill: impl Fn(&mut BufWriter<&File>) -> io::Result<()>,
 ) -> io::Result<()> {
-    let partial_path = folder.join(format!("{name}{PARTIAL_SUFFIX}"));
-    let try_write = || -> io::Result<()> {
-        let file = OpenOptions::new().write(true).create(true).truncate(true).mode(0o600).open(&partial_path)?;
-        let mut writer = BufWriter::with_capacity(256 * 1024, &file);
-        fill(&mut writer)?;
-        writer.flush()?;
-        drop(writer);
-        file.sync_all()?;
-        fs::rename(&partial_path, folder.join(name))?;
-        File::open(folder)?.sync_all()
-    };
-    try_write().inspect_err(|_| drop(fs::remove_file(&partial_path)))
+    let new = AtomicFile::create(folder.join(format!("{name}{PARTIAL_SUFFIX}")), 0o600)?;
+    let mut writer = BufWriter::with_capacity(256 * 1024, new.file());
+    fill(&mut writer)?;
+    writer.flush()?;
+    drop(writer);
+    new.commit(&folder.join(name)).map(drop)
 }
 
 #[cfg(test)]

@@ -24,12 +24,14 @@ use crate::raft::proposer::Proposer;
 use crate::runtime::time::now_ms;
 use crate::transport::listener::Security;
 use fairlead_proto::internal::v1::{AccessRecord, Authority, PutAccess, access_record, command};
+use fairlead_proto::lock::MutexExt as _;
+use fairlead_proto::lock::ignore_poison;
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::tls::{self, Credentials, TlsError, Transport, Validity};
 use rustls::ServerConfig;
 use rustls::server::WebPkiClientVerifier;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -169,15 +171,13 @@ impl MemberCertificates {
     #[must_use]
     pub fn security(self: &Arc<Self>, purpose: Purpose) -> Security {
         let certificates = self.clone();
-        Security::Tls(Arc::new(move || {
-            certificates.server_configs[index(purpose)].read().unwrap_or_else(PoisonError::into_inner).clone()
-        }))
+        Security::Tls(Arc::new(move || ignore_poison(certificates.server_configs[index(purpose)].read()).clone()))
     }
 
     /// Returns the current key, certificate chain and trust roots for `purpose`.
     #[must_use]
     pub fn credentials(&self, purpose: Purpose) -> Credentials {
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)[index(purpose)].clone()
+        self.current.locked()[index(purpose)].clone()
     }
 
     /// Renews the certificates as needed, keeps the CAs in the replicated state usable, and enforces revocations.
@@ -294,11 +294,11 @@ impl MemberCertificates {
         let renewed = issue_own_certificate(&self.config, purpose, authorities)?;
         self.dir.save_credentials(purpose, &renewed)?;
         let config = Arc::new(build_server_config(purpose, &renewed, &self.revocations)?);
-        *self.server_configs[index(purpose)].write().unwrap_or_else(PoisonError::into_inner) = config;
+        *ignore_poison(self.server_configs[index(purpose)].write()) = config;
         if purpose == Purpose::Peer {
             self.peers.renew(tls::client_config(&renewed)?);
         }
-        self.current.lock().unwrap_or_else(PoisonError::into_inner)[index(purpose)] = renewed;
+        self.current.locked()[index(purpose)] = renewed;
         tracing::info!(purpose = purpose.name(), reason, "renewed this member's certificate");
         Ok(true)
     }
@@ -421,12 +421,15 @@ pub fn init(dir: &Path, servers: &[String]) -> Result<(), PkiError> {
     }
     for purpose in Purpose::ALL {
         let created = authority::new_authority(purpose, None, now_ms())?;
-        tls::write_private(
+        fairlead_proto::fs::write_private(
             &ca.join(format!("{}.pem", purpose.name())),
             &format!("{}{}", created.certificate_pem, created.key_pem),
         )?;
         if purpose == Purpose::Client {
-            tls::write_private(&dir.join("admin.yaml"), &admin_config(std::slice::from_ref(&created), servers)?)?;
+            fairlead_proto::fs::write_private(
+                &dir.join("admin.yaml"),
+                &admin_config(std::slice::from_ref(&created), servers)?,
+            )?;
         }
     }
     Ok(())

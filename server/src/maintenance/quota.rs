@@ -10,8 +10,9 @@
 
 use crate::raft::Consensus;
 use crate::runtime::alarms::Alarms;
+use fairlead_proto::lock::MutexExt as _;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -165,12 +166,12 @@ impl QuotaGate {
     }
 
     fn block(&self) -> Option<Block> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.locked().clone()
     }
 
     fn set(&self, reason: Option<&str>, includes_nodes: bool) {
         let block = reason.map(|reason| Block { reason: reason.into(), includes_nodes });
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = block;
+        *self.0.locked() = block;
     }
 }
 

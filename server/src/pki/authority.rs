@@ -22,6 +22,7 @@ use std::time::Duration;
 use time::OffsetDateTime;
 use x509_parser::prelude::{FromDer as _, GeneralName, X509Certificate};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::pki::authority::*;
 

@@ -4,13 +4,15 @@
 //! atomically.
 
 use crate::pki::Purpose;
+use fairlead_proto::fs::write_private;
 use fairlead_proto::internal::v1::Authority;
-use fairlead_proto::tls::{Credentials, write_private};
+use fairlead_proto::tls::Credentials;
 use std::fs::File;
 use std::io::{self, ErrorKind, Read as _};
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::pki::files::*;
 

@@ -4,6 +4,7 @@ use rustls::pki_types::CertificateDer;
 use std::fmt;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::pki::identity::*;
 

@@ -14,5 +14,6 @@ pub mod revocation;
 pub use authority::{Purpose, Subject};
 pub use identity::Identity;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::pki::*;

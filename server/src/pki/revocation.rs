@@ -10,6 +10,7 @@ use crate::machine::State;
 use crate::machine::access::{REVOCATION_PREFIX, revocation_key};
 use crate::pki::Identity;
 use fairlead_proto::internal::v1::{AccessRecord, Revocation, access_record};
+use fairlead_proto::lock::MutexExt as _;
 use futures::task::AtomicWaker;
 use rustls::client::danger::HandshakeSignatureValid;
 use rustls::pki_types::{CertificateDer, UnixTime};
@@ -17,7 +18,7 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{CertificateError, DigitallySignedStruct, DistinguishedName, SignatureScheme};
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::Waker;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
@@ -94,7 +95,7 @@ impl RevocationList {
     ///
     /// `latest` is called under a lock, so that concurrent updates cannot bring back an older list.
     pub fn update(&self, latest: impl FnOnce() -> State) {
-        let mut shared = self.lock();
+        let mut shared = self.0.locked();
         let state = latest();
         let ids = revocations(&state).map(|revocation| (revocation.subject.clone(), revocation.id.clone())).collect();
         if ids == shared.ids {
@@ -113,7 +114,7 @@ impl RevocationList {
     #[must_use]
     pub fn track(&self, certificate: &CertificateDer<'_>) -> TrackedCertificate {
         let (holder, flag) = (Holder::of(certificate), Arc::new(Flag::default()));
-        let mut shared = self.lock();
+        let mut shared = self.0.locked();
         // The certificate may have been revoked since the handshake verified it.
         flag.is_revoked.store(holder.is_revoked(&shared.ids), Ordering::Release);
         let key = shared.next_key;
@@ -126,10 +127,6 @@ impl RevocationList {
     #[must_use]
     pub fn verifier(&self, inner: Arc<dyn ClientCertVerifier>) -> Arc<dyn ClientCertVerifier> {
         Arc::new(Verifier { inner, list: self.clone() })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Shared> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -152,7 +149,7 @@ impl TrackedCertificate {
 
 impl Drop for TrackedCertificate {
     fn drop(&mut self) {
-        self.list.lock().connections.remove(&self.key);
+        self.list.0.locked().connections.remove(&self.key);
     }
 }
 
@@ -179,7 +176,7 @@ impl ClientCertVerifier for Verifier {
     ) -> Result<ClientCertVerified, rustls::Error> {
         let verified = self.inner.verify_client_cert(end_entity, intermediates, now)?;
         let holder = Holder::of(end_entity);
-        if holder.is_revoked(&self.list.lock().ids) {
+        if holder.is_revoked(&self.list.0.locked().ids) {
             return Err(CertificateError::Revoked.into());
         }
         Ok(verified)
@@ -241,6 +238,6 @@ mod tests {
         let closed: Vec<_> = open.iter().map(|connection| connection.is_revoked(Waker::noop())).collect();
         assert_eq!(closed, [true, true, true, false]);
         drop(open);
-        assert!(list.lock().connections.is_empty());
+        assert!(list.0.locked().connections.is_empty());
     }
 }

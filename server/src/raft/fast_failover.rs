@@ -13,12 +13,13 @@ use crate::raft::{Consensus, Inner};
 use crate::storage::codec;
 use crate::storage::raft_types::{LogId, TypeConfig};
 use fairlead_proto::internal::v1::{LostRequest, LostResponse, Vote};
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::tls::probe_tcp;
 use openraft::raft::{VoteRequest, VoteResponse};
 use std::collections::BTreeSet;
 use std::io::ErrorKind;
+use std::sync::Mutex;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 
@@ -70,19 +71,19 @@ impl Default for FailoverState {
 
 impl FailoverState {
     pub(super) fn set_expired_lease(&self, vote: Option<Vote>) {
-        *self.expired_lease.lock().unwrap_or_else(PoisonError::into_inner) = vote;
+        *self.expired_lease.locked() = vote;
     }
 
     fn has_lease_expired(&self, vote: &Vote) -> bool {
-        self.expired_lease.lock().unwrap_or_else(PoisonError::into_inner).as_ref() == Some(vote)
+        self.expired_lease.locked().as_ref() == Some(vote)
     }
 
     fn record_agreement(&self, vote: Vote) {
-        *self.agreed_vote.lock().unwrap_or_else(PoisonError::into_inner) = Some((vote, Instant::now()));
+        *self.agreed_vote.locked() = Some((vote, Instant::now()));
     }
 
     fn has_agreed_to_replace(&self, vote: &Vote) -> bool {
-        let agreed = self.agreed_vote.lock().unwrap_or_else(PoisonError::into_inner);
+        let agreed = self.agreed_vote.locked();
         agreed.as_ref().is_some_and(|(agreed, agreed_at)| agreed == vote && agreed_at.elapsed() < AGREEMENT_TTL)
     }
 }

@@ -1,6 +1,6 @@
 //! The fence marker: a file that stops a member with diverged state from restarting on the same data directory.
 
-use fairlead_proto::tls::write_private;
+use fairlead_proto::fs::write_private;
 use std::io;
 use std::path::Path;
 

@@ -16,10 +16,11 @@ use crate::storage::raft_types::EncodedEntry;
 use fairlead_proto::internal::v1::{
     Decision, ForwardRequest, ForwardResponse, Outcome, PeerHeader, Proposal, peer_client::PeerClient,
 };
+use fairlead_proto::lock::MutexExt as _;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
@@ -75,7 +76,7 @@ impl Forwarder {
 
     /// Returns the proposal queue of the stream to `leader`, opening the stream if necessary.
     fn queue_for(&self, leader: u64) -> Result<mpsc::Sender<QueuedProposal>, ProposeError> {
-        let mut stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stream = self.stream.locked();
         if let Some((stream_leader, queue)) = &*stream
             && *stream_leader == leader
             && !queue.is_closed()
@@ -105,13 +106,9 @@ struct InFlightState {
 }
 
 impl InFlight {
-    fn lock(&self) -> MutexGuard<'_, InFlightState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Fails every in-flight proposal and prevents more from being sent.
     fn close(&self, make_error: impl Fn() -> ProposeError) {
-        let mut state = self.lock();
+        let mut state = self.0.locked();
         state.closed = true;
         for (_, reply) in std::mem::take(&mut state.replies).into_values() {
             let _ = reply.send(Err(make_error()));
@@ -120,7 +117,7 @@ impl InFlight {
 
     /// Returns whether the oldest proposal has waited longer than the leader can take to respond.
     fn is_stalled(&self) -> bool {
-        let oldest = self.lock().replies.first_key_value().map(|(_, (sent_at, _))| *sent_at);
+        let oldest = self.0.locked().replies.first_key_value().map(|(_, (sent_at, _))| *sent_at);
         oldest.is_some_and(|sent_at| sent_at.elapsed() > PROPOSAL_TIMEOUT + LOCAL_APPLY_TIMEOUT)
     }
 }
@@ -161,7 +158,7 @@ impl RequestBody {
 
     /// Registers a batch as in flight, skipping cancelled proposals. Returns `None` if the stream has closed.
     fn mark_sent(&self, batch: Vec<QueuedProposal>) -> Option<Vec<Proposal>> {
-        let mut state = self.in_flight.lock();
+        let mut state = self.in_flight.0.locked();
         if state.closed {
             return None; // Dropping the batch reports it to its callers as not proposed.
         }
@@ -240,7 +237,7 @@ impl ResponseReader {
     }
 
     fn record_decision(&mut self, decision: Decision) {
-        let Some((_, reply)) = self.in_flight.lock().replies.remove(&decision.id) else {
+        let Some((_, reply)) = self.in_flight.0.locked().replies.remove(&decision.id) else {
             return; // The proposal already has a reply, or its ID is unknown.
         };
         let (id, index) = (decision.id, decision.index);

@@ -18,10 +18,11 @@ use crate::storage::data_versions::DataVersions;
 use crate::storage::raft_types::{LogId, MemberAddress};
 use fairlead_proto::internal::v1::peer_greetings_client::PeerGreetingsClient;
 use fairlead_proto::internal::v1::{GreetRequest, GreetResponse};
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::tls::Transport;
 use futures::stream::{FuturesUnordered, StreamExt as _};
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
@@ -99,25 +100,21 @@ impl Greeter {
     }
 
     fn update_addresses(&self, update: impl FnOnce(&mut AddressBook)) {
-        let mut addresses = self.addresses();
+        let mut addresses = self.addresses.locked();
         update(&mut addresses);
         if let Err(error) = self.peers.set_members(addresses.in_use()) {
             tracing::error!(%error, "invalid peer address in the Raft membership");
         }
     }
 
-    fn addresses(&self) -> MutexGuard<'_, AddressBook> {
-        self.addresses.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the data versions. This member's own may be raised only after the new one is on disk.
     pub(super) fn versions(&self) -> MutexGuard<'_, DataVersions> {
-        self.versions.lock().unwrap_or_else(PoisonError::into_inner)
+        self.versions.locked()
     }
 
     /// Returns the log ID that a candidate needs to get this member's vote while it is rejoining, if any will do.
     pub(super) fn required_log_id(&self) -> MutexGuard<'_, Option<LogId>> {
-        self.required_log_id.lock().unwrap_or_else(PoisonError::into_inner)
+        self.required_log_id.locked()
     }
 
     /// Greets every other member, and returns when all have responded or failed.

@@ -3,7 +3,7 @@
 use crate::raft::Consensus;
 use crate::raft::core_state;
 use crate::raft::disk_stall::SLOW_CALL;
-use std::sync::PoisonError;
+use fairlead_proto::lock::MutexExt as _;
 use std::time::{Duration, Instant};
 
 /// Upper bound on the time needed to apply one entry or install one snapshot.
@@ -48,7 +48,7 @@ impl Consensus {
             core_state::read(&self.inner.raft, |state| state.local_committed().map_or(0, |id| id.index)).await;
         let Some(committed) = committed else { return false };
         let applied = self.inner.published.borrow().index;
-        let mut progress = self.inner.apply_progress.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut progress = self.inner.apply_progress.locked();
         progress.check_progress(committed, applied, Instant::now())
     }
 }

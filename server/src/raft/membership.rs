@@ -21,6 +21,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use tonic::transport::Endpoint;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::raft::membership::*;
 

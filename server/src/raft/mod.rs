@@ -60,6 +60,7 @@ use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::raft::*;
 

@@ -12,12 +12,14 @@ use crate::transport::grpc::{CONNECTION_WINDOW, STREAM_WINDOW};
 use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::internal::v1::peer_health_client::PeerHealthClient;
 use fairlead_proto::internal::v1::{PeerHeader, PingRequest, PingResponse, peer_client::PeerClient};
+use fairlead_proto::lock::MutexExt as _;
+use fairlead_proto::lock::ignore_poison;
 use fairlead_proto::tls::Transport;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock, RwLockReadGuard, RwLockWriteGuard};
+use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tonic::transport::{Channel, Endpoint};
@@ -71,12 +73,6 @@ struct Pings {
     /// Set if the last ping was answered, so that the next one does not have to connect first.
     response: Option<PingResponse>,
     received_at: Option<Instant>,
-}
-
-impl Peer {
-    fn pings(&self) -> MutexGuard<'_, Pings> {
-        self.pings.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Peers {
@@ -136,11 +132,11 @@ impl Peers {
     }
 
     fn read(&self) -> RwLockReadGuard<'_, BTreeMap<u64, Arc<Peer>>> {
-        self.peers.read().unwrap_or_else(PoisonError::into_inner)
+        ignore_poison(self.peers.read())
     }
 
     fn write(&self) -> RwLockWriteGuard<'_, BTreeMap<u64, Arc<Peer>>> {
-        self.peers.write().unwrap_or_else(PoisonError::into_inner)
+        ignore_poison(self.peers.write())
     }
 
     fn get(&self, id: u64) -> Option<Arc<Peer>> {
@@ -174,7 +170,7 @@ impl Peers {
     }
 
     pub(crate) fn channel(&self, id: u64) -> Option<Channel> {
-        Some(self.get(id)?.channel.lock().unwrap_or_else(PoisonError::into_inner).clone())
+        Some(self.get(id)?.channel.locked().clone())
     }
 
     pub(crate) fn client(&self, id: u64) -> Option<PeerClient<Channel>> {
@@ -223,7 +219,7 @@ impl Peers {
     /// minutes to recover after a partition heals.
     async fn ping(&self, id: u64) -> Option<()> {
         let (peer, mut client) = (self.get(id)?, PeerHealthClient::new(self.channel(id)?));
-        let was_connected = peer.pings().response.is_some();
+        let was_connected = peer.pings.locked().response.is_some();
         let timeout = if was_connected { self.timing.election_timeout() } else { self.timing.rpc_timeout() };
         let sent_at = Instant::now();
         let response = tokio::time::timeout(timeout, client.ping(PingRequest { header: Some(self.header(id)) })).await;
@@ -236,12 +232,12 @@ impl Peers {
         if was_connected && report.is_some() {
             peer.round_trip.record(sent_at.elapsed());
         }
-        let mut pings = peer.pings();
+        let mut pings = peer.pings.locked();
         (pings.was_sent, pings.response) = (true, report);
         drop(pings);
         if response.is_err() {
             let channel = self.transport.connect_lazy(&peer.endpoint, peer_name(&peer.address.name));
-            *peer.channel.lock().unwrap_or_else(PoisonError::into_inner) = channel;
+            *peer.channel.locked() = channel;
             peer.reconnected.send_replace(());
             tracing::debug!(peer = peer.address.name, "peer is unresponsive; reconnecting");
         }
@@ -253,14 +249,14 @@ impl Peers {
         let is_addressed_here = header.cluster_id == self.fingerprint && header.to == self.own_id;
         let sender =
             self.get(header.from).filter(|_| is_addressed_here && self.check_header(caller, Some(header)).is_ok());
-        sender.inspect(|sender| sender.pings().received_at = Some(Instant::now())).is_some()
+        sender.inspect(|sender| sender.pings.locked().received_at = Some(Instant::now())).is_some()
     }
 
     /// Returns the IDs of the members that answered their last ping, and of those that did not.
     pub(super) fn reachability(&self) -> (Vec<u64>, Vec<u64>) {
         let peers = self.read();
-        let pinged = peers.keys().copied().filter(|id| peers[id].pings().was_sent);
-        pinged.partition(|id| peers[id].pings().response.is_some())
+        let pinged = peers.keys().copied().filter(|id| peers[id].pings.locked().was_sent);
+        pinged.partition(|id| peers[id].pings.locked().response.is_some())
     }
 
     /// Returns what the pings have shown about the other members.
@@ -268,7 +264,7 @@ impl Peers {
         let mut links = Links { own_id: self.own_id, ..Links::default() };
         let window = self.timing.election_timeout().max(4 * PING_INTERVAL);
         for (id, peer) in self.read().iter() {
-            let pings = peer.pings();
+            let pings = peer.pings.locked();
             links.reports.extend(pings.response.clone().map(|report| (*id, report)));
             links.callers.extend(pings.received_at.filter(|at| at.elapsed() < window).map(|_| *id));
         }
@@ -341,14 +337,7 @@ impl Peers {
 
 /// Returns whether a request was definitely never sent because no connection could be established.
 pub(crate) fn was_never_sent(status: &tonic::Status) -> bool {
-    let mut cause = std::error::Error::source(status);
-    while let Some(error) = cause {
-        if error.is::<tonic::ConnectError>() {
-            return true;
-        }
-        cause = error.source();
-    }
-    false
+    fairlead_proto::error_chain::chain(status).any(|error| error.is::<tonic::ConnectError>())
 }
 
 #[cfg(test)]

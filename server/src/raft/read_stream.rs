@@ -8,8 +8,9 @@ use crate::raft::peers::Peers;
 use crate::raft::service::{PeerService, split_request};
 use fairlead_proto::internal::v1::peer_reads_client::PeerReadsClient;
 use fairlead_proto::internal::v1::{ReadIndexRequest, ReadIndexResponse, peer_reads_server};
+use fairlead_proto::lock::MutexExt as _;
 use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use tokio::sync::mpsc;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Request, Response, Status, Streaming};
@@ -48,7 +49,7 @@ impl ReadIndexClient {
     pub(super) async fn request(&self, peers: &Peers, leader: u64, request: ReadIndexRequest) -> Result<u64, Status> {
         let unknown = || Status::unavailable("the leader's address is not known to this member");
         let closed = || Status::unavailable("the leader closed the stream");
-        let known = self.lock().take().filter(|(id, _)| *id == leader);
+        let known = self.0.locked().take().filter(|(id, _)| *id == leader);
         let mut transport = match known {
             Some((_, transport)) => transport,
             None => {
@@ -68,11 +69,7 @@ impl ReadIndexClient {
             }
             Transport::Unary => peers.client(leader).ok_or_else(unknown)?.read_index(request).await?.into_inner(),
         };
-        *self.lock() = Some((leader, transport));
+        *self.0.locked() = Some((leader, transport));
         Ok(response.index)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<(u64, Transport)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

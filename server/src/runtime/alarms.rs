@@ -1,8 +1,9 @@
 //! Alarms: conditions that need an operator, shown by `fairlead status` and in metrics.
 
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::MemberStatus;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// The names of all alarms.
 pub const ALARMS: &[&str] = &[
@@ -37,7 +38,7 @@ impl Alarms {
     /// Raises the alarm `name` or replaces its message. `None` clears it.
     pub fn set(&self, name: &'static str, message: Option<String>) {
         debug_assert!(ALARMS.contains(&name), "unknown alarm name: {name}");
-        let mut alarms = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut alarms = self.0.locked();
         match message {
             Some(message) => {
                 if alarms.insert(name, message.clone()).is_none() {
@@ -55,12 +56,12 @@ impl Alarms {
     /// Returns the names of the active alarms.
     #[must_use]
     pub fn names(&self) -> Vec<&'static str> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
+        self.0.locked().keys().copied().collect()
     }
 
     /// Returns the messages of the active alarms.
     #[must_use]
     pub fn list(&self) -> Vec<String> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).values().cloned().collect()
+        self.0.locked().values().cloned().collect()
     }
 }

@@ -1,6 +1,7 @@
 //! Calls that may block on a disk: keeps them off the runtime's workers, and measures their time in flight.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use fairlead_proto::lock::MutexExt as _;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use tokio::runtime::{Handle, RuntimeFlavor};
 
@@ -24,7 +25,7 @@ struct Call<'a>(&'a InFlight, Instant);
 
 impl Drop for Call<'_> {
     fn drop(&mut self) {
-        let mut calls = self.0.lock();
+        let mut calls = self.0.0.locked();
         if let Some(position) = calls.iter().position(|started_at| *started_at == self.1) {
             calls.swap_remove(position);
         }
@@ -32,20 +33,16 @@ impl Drop for Call<'_> {
 }
 
 impl InFlight {
-    fn lock(&self) -> MutexGuard<'_, Vec<Instant>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Runs `work`, and counts it as in flight meanwhile.
     pub(crate) fn track<T>(&self, work: impl FnOnce() -> T) -> T {
         let call = Call(self, Instant::now());
-        self.lock().push(call.1);
+        self.0.locked().push(call.1);
         work()
     }
 
     /// Returns the age of the oldest call in flight, or zero if there is none.
     pub(crate) fn longest(&self) -> Duration {
-        self.lock().iter().min().map(Instant::elapsed).unwrap_or_default()
+        self.0.locked().iter().min().map(Instant::elapsed).unwrap_or_default()
     }
 
     /// Waits until a call has been in flight for `limit`.

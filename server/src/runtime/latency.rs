@@ -1,7 +1,8 @@
 //! Recent latencies, from which timeouts and diagnostics are derived.
 
+use fairlead_proto::lock::MutexExt as _;
 use std::collections::VecDeque;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 /// Number of samples kept.
@@ -20,14 +21,14 @@ impl Latency {
     }
 
     pub(crate) fn record(&self, sample: Duration) {
-        let mut samples = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut samples = self.0.locked();
         samples.truncate(SAMPLES - 1);
         samples.push_front(sample);
     }
 
     /// Returns the median, which a single stall does not move, or zero if there is no sample.
     pub(crate) fn median(&self) -> Duration {
-        let mut samples: Vec<_> = self.0.lock().unwrap_or_else(PoisonError::into_inner).iter().copied().collect();
+        let mut samples: Vec<_> = self.0.locked().iter().copied().collect();
         samples.sort_unstable();
         samples.get(samples.len().saturating_sub(1) / 2).copied().unwrap_or_default()
     }

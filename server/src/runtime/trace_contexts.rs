@@ -3,10 +3,11 @@
 //! The buffer is bounded and in memory only. It is not replicated state, so tracing cannot affect the state machine. A
 //! context is recorded before its change is published, so any reader that sees the revision also finds the context.
 
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::trace::MAX_CONTEXTS_PER_DELTA;
 use std::collections::VecDeque;
+use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 
 /// Maximum number of contexts retained.
 const CAPACITY: usize = 256;
@@ -21,7 +22,7 @@ pub struct TraceContexts {
 impl TraceContexts {
     /// Records the trace context of an entry under its last revision. Revisions must increase from call to call.
     pub fn record(&self, revision: u64, traceparent: String) {
-        let mut changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut changes = self.changes.locked();
         if changes.len() == CAPACITY {
             changes.pop_front();
         }
@@ -35,7 +36,7 @@ impl TraceContexts {
         if self.newest.load(Ordering::Acquire) <= after {
             return Vec::new();
         }
-        let changes = self.changes.lock().unwrap_or_else(PoisonError::into_inner);
+        let changes = self.changes.locked();
         let newest = changes.iter().rev().take_while(|(revision, _)| *revision > after);
         newest
             .filter(|(revision, _)| *revision <= through)

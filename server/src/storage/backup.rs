@@ -14,8 +14,8 @@ use crate::storage::data_dir::{Replacement, cluster_file, populate};
 use crate::storage::encryption::Identities;
 use crate::storage::raft_types::{MemberAddress, SnapshotMeta, member_id};
 use crate::storage::{Identity, OpenError, codec, snapshot};
+use fairlead_proto::fs::write_private;
 use fairlead_proto::internal::v1 as wire;
-use fairlead_proto::tls::write_private;
 use fairlead_proto::token::hex;
 use fairlead_proto::v1::Kind as ObjectKind;
 use sha2::{Digest as _, Sha256};
@@ -23,6 +23,7 @@ use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::storage::backup::*;
 

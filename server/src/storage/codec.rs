@@ -11,6 +11,7 @@ use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::storage::codec::*;
 

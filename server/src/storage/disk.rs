@@ -2,8 +2,9 @@
 
 use crate::runtime::blocking::InFlight;
 use crate::storage::sync_mark::SyncMark;
+use fairlead_proto::lock::MutexExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 /// A shutdown stops waiting for a call that has been in flight for this long.
@@ -26,13 +27,13 @@ impl Disk {
 
     /// Returns the free bytes at the last probe, without a call to the disk.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
-        *self.free_bytes.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.free_bytes.locked()
     }
 
     /// Measures the free space and syncs the mark. Blocks for as long as the disk does.
     pub(crate) fn probe(&self) {
         let free_bytes = self.calls.track(|| free_disk_bytes(&self.path).ok());
-        *self.free_bytes.lock().unwrap_or_else(PoisonError::into_inner) = free_bytes;
+        *self.free_bytes.locked() = free_bytes;
         // A disk that fails, rather than hangs, stops the member at its next write.
         if let Err(error) = self.calls.track(|| self.mark.sync()) {
             tracing::debug!(%error, "failed to sync the sync mark");

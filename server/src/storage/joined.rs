@@ -6,7 +6,7 @@
 //! original member's place.
 
 use crate::storage::data_dir::has_database;
-use fairlead_proto::tls::write_private;
+use fairlead_proto::fs::write_private;
 use serde::{Deserialize, Serialize};
 use std::io;
 use std::path::{Path, PathBuf};

@@ -11,6 +11,7 @@ use crate::storage::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::storage::writer::{Completion, Job, Writer};
 use crate::storage::{codec, keys, load, replication_read};
 use fairlead_proto::failpoint::{self, Point};
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::simulation::spawn_blocking;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use openraft::OptionalSend;
@@ -21,7 +22,7 @@ use std::fmt::Debug;
 use std::io;
 use std::ops::{Bound, Range, RangeBounds};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// Limit on the encoded size of cached entries; their actual memory use is several times larger. A follower that lags
 /// further behind is served from disk.
@@ -133,10 +134,6 @@ impl LogStore {
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, LogCache> {
-        self.recent.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Reads contiguous entries from `from..to`. Stops once `max_bytes` is reached, but returns at least one entry if
     /// the range has any.
     async fn read(&self, from: u64, to: u64, max_bytes: usize) -> io::Result<Vec<Entry>> {
@@ -144,7 +141,7 @@ impl LogStore {
         let mut disk_read: Option<DiskRead> = None;
         loop {
             let (truncations, disk_range) = {
-                let cache = self.lock();
+                let cache = self.recent.locked();
                 if let Some(DiskRead { truncations, disk_range, result }) = disk_read.take() {
                     let start = entries.first().map_or(disk_range.start, |first| first.log_id.index);
                     if cache.truncations != truncations || cache.first > start {
@@ -236,7 +233,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {
-        Ok(self.lock().vote)
+        Ok(self.recent.locked().vote)
     }
 }
 
@@ -244,7 +241,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     type LogReader = Self;
 
     async fn get_log_state(&mut self) -> Result<LogState<TypeConfig>, io::Error> {
-        let cache = self.lock();
+        let cache = self.recent.locked();
         Ok(LogState { last_purged_log_id: cache.purged, last_log_id: cache.last })
     }
 
@@ -257,7 +254,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
         let write = (keys::META, keys::VOTE.to_vec(), Some(bytes));
         self.writer.write(vec![write], None, true).await?;
         failpoint::pass(Point::VoteWritten);
-        self.lock().vote = Some(*vote);
+        self.recent.locked().vote = Some(*vote);
         Ok(())
     }
 
@@ -268,7 +265,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     {
         let mut writes = Vec::new();
         let last = {
-            let mut cache = self.lock();
+            let mut cache = self.recent.locked();
             for entry in entries {
                 let index = entry.log_id.index;
                 let record = codec::encode_log_record(index, &entry);
@@ -287,7 +284,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
     async fn truncate_after(&mut self, last_log_id: Option<LogId>) -> Result<(), io::Error> {
         let from = last_log_id.map_or(0, |id| id.index + 1);
         {
-            let mut cache = self.lock();
+            let mut cache = self.recent.locked();
             if cache.last.is_none_or(|last| last.index < from) {
                 return Ok(());
             }
@@ -304,7 +301,7 @@ impl RaftLogStorage<TypeConfig> for LogStore {
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), io::Error> {
         {
-            let mut cache = self.lock();
+            let mut cache = self.recent.locked();
             cache.purged = cache.purged.max(Some(log_id));
             cache.first = cache.first.max(log_id.index + 1);
             if cache.last.is_none_or(|last| last.index <= log_id.index) {

@@ -1,7 +1,8 @@
 //! Tracks the size of the Raft log, so that it can be purged by bytes as well as by entry count. Performs no I/O.
 
+use fairlead_proto::lock::MutexExt as _;
 use std::collections::VecDeque;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
 /// Consecutive entries are counted in segments of about this many bytes.
 const SEGMENT_BYTES: u64 = 4 << 20;
@@ -18,7 +19,7 @@ struct Segment {
 impl LogSize {
     /// Records an appended entry.
     pub fn add(&self, index: u64, bytes: usize) {
-        let (bytes, mut segments) = (bytes as u64, self.lock());
+        let (bytes, mut segments) = (bytes as u64, self.0.locked());
         match segments.back_mut().filter(|segment| segment.bytes < SEGMENT_BYTES) {
             Some(segment) => (segment.last_index, segment.bytes) = (index, segment.bytes + bytes),
             None => segments.push_back(Segment { last_index: index, bytes }),
@@ -27,7 +28,7 @@ impl LogSize {
 
     /// Records that the entries up to and including `index` were purged.
     pub fn purge(&self, index: u64) {
-        let mut segments = self.lock();
+        let mut segments = self.0.locked();
         while segments.front().is_some_and(|segment| segment.last_index <= index) {
             segments.pop_front();
         }
@@ -35,7 +36,7 @@ impl LogSize {
 
     /// Records that the entries starting at `from` were truncated.
     pub fn truncate(&self, from: u64) {
-        let mut segments = self.lock();
+        let mut segments = self.0.locked();
         while segments.len() > 1
             && segments.get(segments.len() - 2).is_some_and(|previous| previous.last_index + 1 >= from)
         {
@@ -46,7 +47,7 @@ impl LogSize {
     /// If the log exceeds `max_bytes`, returns the last index to purge to shrink it to half of that.
     #[must_use]
     pub fn purge_target(&self, max_bytes: u64) -> Option<u64> {
-        let segments = self.lock();
+        let segments = self.0.locked();
         let mut remaining = segments.iter().map(|segment| segment.bytes).sum::<u64>();
         if remaining <= max_bytes {
             return None;
@@ -55,10 +56,6 @@ impl LogSize {
             remaining -= segment.bytes;
             (remaining <= max_bytes / 2).then_some(segment.last_index)
         })
-    }
-
-    fn lock(&self) -> MutexGuard<'_, VecDeque<Segment>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -42,5 +42,6 @@ pub use open::{Identity, OpenError, OpenTracker, RejoinMarker, Storage};
 pub use snapshot::SnapshotFile;
 pub use snapshot_store::{IncomingSnapshot, SnapshotStore};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::storage::*;

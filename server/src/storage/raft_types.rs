@@ -1,11 +1,12 @@
 //! openraft type parameters and configuration.
 
 use fairlead_proto::internal::v1::{Entry as LoggedEntry, Outcome};
+use fairlead_proto::lock::MutexExt as _;
 use prost::Message as _;
 use prost::bytes::Bytes;
 use sha2::{Digest as _, Sha256};
 use std::fmt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 
 openraft::declare_raft_types!(
     /// Fairlead's Raft types.
@@ -48,23 +49,19 @@ impl EncodedEntry {
         Self { encoded, has_known_command, entry: Arc::new(Mutex::new(Some(Box::new(entry)))) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Box<LoggedEntry>>> {
-        self.entry.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Takes the decoded entry to apply it. Later calls decode the bytes again.
     ///
     /// # Errors
     /// Does not fail in practice, because the bytes are a valid encoding.
     pub fn take(&self) -> Result<LoggedEntry, prost::DecodeError> {
-        let entry = self.lock().take();
+        let entry = self.entry.locked().take();
         entry.map_or_else(|| LoggedEntry::decode(self.encoded.clone()), |entry| Ok(*entry))
     }
 
     /// Returns the entry's W3C `traceparent`, or an empty string if it has none or was already taken.
     #[must_use]
     pub fn traceparent(&self) -> String {
-        self.lock().as_ref().map(|entry| entry.traceparent.clone()).unwrap_or_default()
+        self.entry.locked().as_ref().map(|entry| entry.traceparent.clone()).unwrap_or_default()
     }
 
     /// Returns the entry as its proposer encoded it.

@@ -11,11 +11,12 @@ use crate::storage::joined::JoinRecord;
 use crate::storage::open::{self, OpenError};
 use crate::storage::raft_types::{MemberAddress, fingerprint, member_id};
 use crate::storage::{Identity, backup};
-use fairlead_proto::tls::write_private;
+use fairlead_proto::fs::write_private;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::storage::recover::*;
 

@@ -8,6 +8,7 @@ use crate::machine::Snapshot;
 use crate::storage::raft_types::{LogId, SnapshotMeta, TypeConfig};
 use crate::storage::snapshot::{self, SnapshotFile};
 use fairlead_proto::failpoint::{self, Point};
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::simulation::spawn_blocking;
 use openraft::storage::RaftSnapshotBuilder;
 use sha2::{Digest as _, Sha256};
@@ -15,7 +16,7 @@ use std::fs::File;
 use std::io;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use tokio::io::AsyncWriteExt as _;
 
 const CURRENT_FILE: &str = "current";
@@ -58,7 +59,7 @@ impl SnapshotStore {
             store.0.length.store(length, Ordering::Relaxed);
         }
         let current_log_id = current.and_then(|raft_snapshot| raft_snapshot.meta.last_log_id);
-        *store.0.last_log_id.lock().unwrap_or_else(PoisonError::into_inner) = current_log_id;
+        *store.0.last_log_id.locked() = current_log_id;
         Ok(store)
     }
 
@@ -82,7 +83,7 @@ impl SnapshotStore {
     /// Returns the last log ID in the current snapshot.
     #[must_use]
     pub fn last_log_id(&self) -> Option<LogId> {
-        *self.0.last_log_id.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.last_log_id.locked()
     }
 
     /// Returns the size of the current snapshot in bytes, or 0 if there is none.
@@ -111,7 +112,7 @@ impl SnapshotStore {
     /// # Errors
     /// Fails on an I/O error.
     pub fn make_current(&self, snapshot: &SnapshotFile, last_log_id: Option<LogId>) -> io::Result<()> {
-        let mut current_log_id = self.0.last_log_id.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current_log_id = self.0.last_log_id.locked();
         if current_log_id.is_some() && last_log_id <= *current_log_id {
             return Ok(());
         }

@@ -9,6 +9,8 @@ use crate::storage::disk::{ABANDON_AFTER, Disk};
 use crate::storage::open::Database;
 use crate::storage::raft_types::TypeConfig;
 use fairlead_proto::failpoint::{self, Point};
+use fairlead_proto::lock::MutexExt as _;
+use fairlead_proto::lock::ignore_poison;
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::simulation;
 use openraft::storage::IOFlushed;
@@ -17,7 +19,7 @@ use std::collections::HashMap;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::io;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot, watch};
@@ -86,7 +88,7 @@ impl Drop for Thread {
     /// Waits until all submitted jobs are written and the thread has released the database. Exiting earlier would
     /// destroy RocksDB's globals while its threads are running, and abort the process. Only a hung disk ends the wait.
     fn drop(&mut self) {
-        self.queue.lock().closed = true;
+        self.queue.state.locked().closed = true;
         self.queue.wake.notify_one();
         let Some(handle) = self.handle.take().filter(|handle| handle.thread().id() != std::thread::current().id())
         else {
@@ -171,13 +173,9 @@ impl QueueState {
 }
 
 impl Queue {
-    fn lock(&self) -> MutexGuard<'_, QueueState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Blocks until there is something to write. Returns `None` once the queue is closed and empty.
     fn take(&self) -> Option<WriteGroup> {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         loop {
             if let Some(group) = state.take() {
                 return Some(group);
@@ -188,7 +186,7 @@ impl Queue {
             let remaining = state.deferred.time_until_due();
             state.asleep = remaining.is_none();
             let woken = self.wake.wait_timeout(state, remaining.unwrap_or(Duration::MAX));
-            state = woken.unwrap_or_else(PoisonError::into_inner).0;
+            state = ignore_poison(woken).0;
             state.asleep = false;
         }
     }
@@ -200,7 +198,7 @@ struct ExitGuard(Arc<Queue>);
 impl Drop for ExitGuard {
     fn drop(&mut self) {
         self.0.capacity.close();
-        let mut state = self.0.lock();
+        let mut state = self.0.state.locked();
         state.jobs.clear();
         state.deferred = DeferredWrites::default();
     }
@@ -241,13 +239,13 @@ impl Writer {
     pub async fn submit(&self, job: Job) -> io::Result<()> {
         let permit = self.reserve(&job.writes).await?;
         {
-            let mut state = self.0.queue.lock();
+            let mut state = self.0.queue.state.locked();
             state.jobs.push(job);
             state.permits.push(permit);
         }
         self.0.queue.wake.notify_one();
         if let Some(database) = &self.0.simulated_database {
-            let group = self.0.queue.lock().take();
+            let group = self.0.queue.state.locked().take();
             group.into_iter().for_each(|group| write_group(database, &self.0.queue, group));
         }
         Ok(())
@@ -273,7 +271,7 @@ impl Writer {
         if let Some(failure) = &*self.0.queue.failure.borrow() {
             return Err(failure_error(failure));
         }
-        let mut state = self.0.queue.lock();
+        let mut state = self.0.queue.state.locked();
         state.deferred.add(writes, permit);
         if state.asleep || state.deferred.bytes >= MAX_DEFERRED_BYTES {
             self.0.queue.wake.notify_one();

@@ -8,11 +8,12 @@ use crate::pki::Identity;
 use crate::sync::rate_limit::RateLimit;
 use crate::sync::session::Sessions;
 use fairlead_proto::internal::v1::{ReportAddresses, command};
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::model::pool::MAX_REPORTED_ADDRESSES;
 use fairlead_proto::v1::{AddressObservation, AddressReport};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
@@ -59,7 +60,7 @@ struct Pending(Mutex<BTreeMap<IpAddr, (AddressReport, Instant)>>);
 
 impl Pending {
     fn insert(&self, reports: Vec<AddressReport>, now: Instant) {
-        let mut pending = self.lock();
+        let mut pending = self.0.locked();
         for report in reports.into_iter().take(MAX_REPORTED_ADDRESSES) {
             let Ok(address) = report.ip.parse::<IpAddr>() else { continue };
             let is_valid = report.mac.len() <= MAC_LENGTH && report.observation() != AddressObservation::Unspecified;
@@ -71,15 +72,11 @@ impl Pending {
 
     /// Removes and returns the reports that are recent.
     fn take(&self, now: Instant) -> Vec<AddressReport> {
-        let pending = std::mem::take(&mut *self.lock()).into_values();
+        let pending = std::mem::take(&mut *self.0.locked()).into_values();
         pending
             .filter(|(_, arrived)| now.saturating_duration_since(*arrived) < MAX_AGE)
             .map(|(report, _)| report)
             .collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<IpAddr, (AddressReport, Instant)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -164,7 +161,7 @@ mod tests {
         for first in (0..10_000).step_by(1_000) {
             pending.insert((first..first + 1_000).map(unused).collect(), start);
         }
-        assert_eq!(pending.lock().len(), MAX_PENDING);
+        assert_eq!(pending.0.locked().len(), MAX_PENDING);
         let latest = report(0, AddressObservation::InUse);
         let invalid = [
             AddressReport { ip: "web".into(), ..unused(1) },

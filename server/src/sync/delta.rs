@@ -21,6 +21,7 @@ use std::collections::BTreeSet;
 use std::collections::btree_map::{BTreeMap, Entry};
 use std::sync::Arc;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::sync::delta::*;
 

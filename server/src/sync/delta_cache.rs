@@ -7,11 +7,12 @@ use crate::machine::history::ChangedObjects;
 use crate::machine::{Snapshot, State};
 use crate::sync::delta::{RevisionDelta, SharedView, assigned_pod, changed_pods, endpoints_of, shared_delta};
 use crate::sync::view_items::{node_item, service_item};
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::{Kind, Object};
 use fairlead_proto::view::{NamespacedName, ViewDigest};
 use rpds::RedBlackTreeMapSync;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// Maximum number of starting revisions for which a delta is cached. Nodes that keep up are at one of the last few.
 const MAX_CACHED_DELTAS: usize = 64;
@@ -115,7 +116,7 @@ impl DeltaCache {
     /// Many nodes may need it at once while revisions keep advancing, so the first caller builds it and the others
     /// wait.
     pub(crate) fn shared_view(&self) -> (Arc<SharedView>, Option<Arc<RevisionDelta>>) {
-        let mut cached = self.shared_view.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.shared_view.locked();
         // Rebuild if the delta removes endpoints of running pods: the agent would retain those for established
         // connections, which a new view does not have.
         if let Some(shared_view) = &*cached
@@ -137,7 +138,7 @@ impl DeltaCache {
 
     /// Returns the delta from `revision` to this snapshot, or `None` if the history does not cover it.
     pub(crate) fn delta_from(&self, revision: u64) -> Option<Arc<RevisionDelta>> {
-        let cached = || self.deltas.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = || self.deltas.locked();
         if let Some(revision_delta) = cached().get(&revision) {
             return Some(revision_delta.clone());
         }

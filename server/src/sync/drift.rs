@@ -4,12 +4,14 @@
 //! They are not replicated: a transient error in one kernel is not cluster state, and a flood of repairs must not
 //! become a flood of log entries. The events are lost when the server restarts, but remain in the agents' logs.
 
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{DriftReport, EjectionReport, HistoryEvent, Kind};
 use std::collections::VecDeque;
 use std::net::SocketAddr;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::sync::drift::*;
 
@@ -45,7 +47,7 @@ impl DriftLog {
             key: Some(Key::new(Kind::Node, "", node).to_wire()),
             message: event_message(report),
         };
-        push_bounded(&mut self.lock().repairs, event, MAX_EVENTS);
+        push_bounded(&mut self.0.locked().repairs, event, MAX_EVENTS);
     }
 
     /// Records a node's ejections and readmissions as events of their Services. Malformed entries, and those for which
@@ -81,19 +83,15 @@ impl DriftLog {
                 key: Some(service.to_wire()),
                 message,
             };
-            push_bounded(&mut self.lock().ejections, event, MAX_EJECTION_EVENTS);
+            push_bounded(&mut self.0.locked().ejections, event, MAX_EJECTION_EVENTS);
         }
     }
 
     /// Returns the drift events and then the ejection events, each oldest first.
     #[must_use]
     pub fn events(&self) -> Vec<HistoryEvent> {
-        let events = self.lock();
+        let events = self.0.locked();
         events.repairs.iter().chain(&events.ejections).cloned().collect()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Events> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

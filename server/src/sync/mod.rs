@@ -29,5 +29,6 @@ pub mod stream_registry;
 pub(crate) mod suspicions;
 pub mod view_items;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::sync::*;

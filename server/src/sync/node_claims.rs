@@ -8,13 +8,14 @@ use crate::raft::Consensus;
 use crate::runtime::alarms::Alarms;
 use crate::sync::duplicate_agents;
 use crate::sync::stream_registry::StreamRegistry;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::{DataplaneQuery, DataplaneRequest, Hello};
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt as _, StreamExt as _};
 use sha2::{Digest as _, Sha256};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -123,9 +124,9 @@ impl NodeClaims {
         match find_holder(consensus, streams, node).await {
             Holder::Responds => {
                 let addresses = format!("{holder} and {}", hello.node_ips.first().map_or("", String::as_str));
-                self.lock().insert(node.clone(), Refusal { run, addresses, at: Instant::now() });
+                self.refused.locked().insert(node.clone(), Refusal { run, addresses, at: Instant::now() });
             }
-            Holder::Disconnected if self.lock().get(node).is_some_and(was_refused) => {}
+            Holder::Disconnected if self.refused.locked().get(node).is_some_and(was_refused) => {}
             Holder::Disconnected | Holder::Silent => return Ok(()),
         }
         Err(format!(
@@ -142,14 +143,10 @@ impl NodeClaims {
     }
 
     fn alarm(&self, now: Instant) -> Option<String> {
-        let mut refused = self.lock();
+        let mut refused = self.refused.locked();
         refused.retain(|_, refusal| refusal.is_current(now));
         let nodes = refused.iter().map(|(node, refusal)| format!("{node} (at {})", refusal.addresses));
         duplicate_agents::alarm_message(nodes.collect())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, Refusal>> {
-        self.refused.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -176,7 +173,8 @@ mod tests {
     fn alarm_clears_after_the_last_refusal() {
         let (claims, now) = (NodeClaims::default(), Instant::now());
         claims
-            .lock()
+            .refused
+            .locked()
             .insert("n1".into(), Refusal { run: "b".into(), addresses: "10.0.0.1 and 10.0.0.2".into(), at: now });
         assert!(claims.alarm(now).unwrap().contains("n1 (at 10.0.0.1 and 10.0.0.2)"));
         assert_eq!(claims.alarm(now + REFUSAL_EXPIRY), None);

@@ -7,11 +7,12 @@
 
 use crate::sync::duplicate_agents::DuplicateAgents;
 use fairlead_proto::internal::v1::NodeReport;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::v1::{NodeProgress, WorkloadReport};
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap, HashSet};
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::sync::futures::Notified;
@@ -61,7 +62,7 @@ impl AgentStatus {
         self.workloads = Some(report);
     }
 
-    fn to_report(&self, node: String, now: Instant) -> NodeReport {
+    fn to_report(&self, node: String, commit: Option<&String>, now: Instant) -> NodeReport {
         NodeReport {
             node,
             acknowledged: self.acknowledged,
@@ -75,6 +76,7 @@ impl AgentStatus {
             workloads: self.workloads.clone(),
             run: self.run.clone(),
             address: self.address.clone(),
+            commit: commit.cloned().unwrap_or_default(),
         }
     }
 }
@@ -92,6 +94,8 @@ pub struct ProgressTable {
 #[derive(Default)]
 struct Entries {
     statuses: HashMap<String, AgentStatus>,
+    /// The commits that the agents in `statuses` were built from. [`AgentStatus`] is released, and cannot get fields.
+    commits: HashMap<String, String>,
     /// Nodes whose status changed since it was last reported.
     changed_nodes: HashSet<String>,
 }
@@ -99,8 +103,13 @@ struct Entries {
 impl ProgressTable {
     /// Sets a node's status and wakes the waiters.
     pub fn insert(&self, node: &str, status: AgentStatus) {
-        self.lock().statuses.insert(node.to_owned(), status);
+        self.table.locked().statuses.insert(node.to_owned(), status);
         self.modify(node, |_| true);
+    }
+
+    /// Sets the commit that a node's agent was built from. Call it before [`Self::insert`].
+    pub(crate) fn set_commit(&self, node: &str, commit: &str) {
+        self.table.locked().commits.insert(node.to_owned(), commit.to_owned());
     }
 
     /// Modifies the status of a known node and records that it was heard from now.
@@ -126,7 +135,7 @@ impl ProgressTable {
     /// Modifies the status of a known node. If `change` returns `true`, marks the node as changed and wakes the
     /// waiters.
     fn modify(&self, node: &str, change: impl FnOnce(&mut AgentStatus) -> bool) {
-        let mut table = self.lock();
+        let mut table = self.table.locked();
         if table.statuses.get_mut(node).is_some_and(change) {
             table.changed_nodes.insert(node.to_owned());
             drop(table);
@@ -136,27 +145,28 @@ impl ProgressTable {
 
     /// Removes a node whose stream has ended, unless its stream has since moved from `server` to another server.
     pub fn remove(&self, node: &str, server: &str) {
-        let statuses = &mut self.lock().statuses;
+        let Entries { statuses, commits, .. } = &mut *self.table.locked();
         if statuses.get(node).is_some_and(|status| status.server == server) {
             statuses.remove(node);
+            commits.remove(node);
         }
     }
 
     /// Records when this member became the leader. A node that it never hears from counts as silent since then.
     pub fn start_leading(&self, now: Instant) {
-        *self.leader_since.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
+        *self.leader_since.locked() = Some(now);
     }
 
     /// Removes all nodes and resets the start of leadership.
     pub fn clear(&self) {
-        self.lock().statuses.clear();
-        self.lock_duplicates().clear();
-        *self.leader_since.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.table.locked() = Entries::default();
+        self.duplicates.locked().clear();
+        *self.leader_since.locked() = None;
     }
 
     /// Calls `f` with the status of all nodes. Updates are blocked while it runs.
     pub fn with_statuses<T>(&self, f: impl FnOnce(&HashMap<String, AgentStatus>) -> T) -> T {
-        f(&self.lock().statuses)
+        f(&self.table.locked().statuses)
     }
 
     /// Returns a future that completes on the first change after this call, even if it is first polled later.
@@ -167,41 +177,50 @@ impl ProgressTable {
     /// Returns the number of nodes in the table.
     #[must_use]
     pub fn len(&self) -> usize {
-        self.lock().statuses.len()
+        self.table.locked().statuses.len()
     }
 
     /// Returns `true` if the table has no nodes.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.lock().statuses.is_empty()
+        self.table.locked().statuses.is_empty()
     }
 
     /// Returns a report for every node, to be sent to the leader, and clears the set of changed nodes.
     #[must_use]
     pub fn full_report(&self) -> Vec<NodeReport> {
-        let (now, mut table) = (Instant::now(), self.lock());
+        let (now, mut table) = (Instant::now(), self.table.locked());
         table.changed_nodes.clear();
-        table.statuses.iter().map(|(node, status)| status.to_report(node.clone(), now)).collect()
+        table
+            .statuses
+            .iter()
+            .map(|(node, status)| status.to_report(node.clone(), table.commits.get(node), now))
+            .collect()
     }
 
     /// Returns reports for the nodes that changed since the last call to this method or [`Self::full_report`].
     #[must_use]
     pub fn incremental_report(&self) -> Vec<NodeReport> {
-        let (now, Entries { statuses, changed_nodes }) = (Instant::now(), &mut *self.lock());
-        changed_nodes.drain().filter_map(|node| statuses.get(&node).map(|status| status.to_report(node, now))).collect()
+        let (now, Entries { statuses, commits, changed_nodes }) = (Instant::now(), &mut *self.table.locked());
+        let report = |node: String| Some(statuses.get(&node)?.to_report(node.clone(), commits.get(&node), now));
+        changed_nodes.drain().filter_map(report).collect()
     }
 
     /// Merges the reports of `server`. If a node has moved to another server, an older report does not replace its
     /// newer status.
     pub fn merge_reports(&self, server: &str, reports: Vec<NodeReport>) {
         let now = Instant::now();
-        let (mut table, mut duplicates) = (self.lock(), self.lock_duplicates());
+        let (mut table, mut duplicates) = (self.table.locked(), self.duplicates.locked());
         for report in reports {
             let last_heard = now.checked_sub(Duration::from_millis(report.silent_ms)).unwrap_or(now);
             duplicates.record(&report.node, (&report.run, &report.address), report.acknowledged, last_heard);
-            let entry = table.statuses.entry(report.node);
+            let Entries { statuses, commits, .. } = &mut *table;
+            let entry = statuses.entry(report.node);
             let is_older = matches!(&entry, Entry::Occupied(existing) if existing.get().server != server && existing.get().heard > last_heard);
             if !is_older {
+                if commits.get(entry.key()) != Some(&report.commit) {
+                    commits.insert(entry.key().clone(), report.commit);
+                }
                 entry.insert_entry(AgentStatus {
                     acknowledged: report.acknowledged,
                     mode: report.mode,
@@ -225,15 +244,15 @@ impl ProgressTable {
     /// Returns the alarm message if several agents claim to be the same node.
     #[must_use]
     pub fn duplicate_agents_alarm(&self) -> Option<String> {
-        self.lock_duplicates().alarm(Instant::now())
+        self.duplicates.locked().alarm(Instant::now())
     }
 
     /// Returns the progress of each node for display. `nodes` maps the cluster's nodes to whether their lease is live.
     #[must_use]
     pub fn progress(&self, nodes: &BTreeMap<String, bool>, revision: u64) -> Vec<NodeProgress> {
         let now = Instant::now();
-        let since = *self.leader_since.lock().unwrap_or_else(PoisonError::into_inner);
-        let (table, duplicates) = (self.lock(), self.lock_duplicates());
+        let since = *self.leader_since.locked();
+        let (table, duplicates) = (self.table.locked(), self.duplicates.locked());
         // With duplicate agents, a revision counts only if all of them have acknowledged it.
         let acknowledged = |name: &str, status: &AgentStatus| {
             duplicates.find(name, now).map_or(status.acknowledged, |(_, common_revision)| common_revision)
@@ -251,6 +270,7 @@ impl ProgressTable {
                     server: status.server.clone(),
                     silent_ms: millis(now.saturating_duration_since(status.heard)),
                     version: status.version.clone(),
+                    commit: table.commits.get(name).cloned().unwrap_or_default(),
                     metrics_address: status.metrics.clone(),
                     certificate_ends_s: status.certificate_ends_s,
                     workloads: status.workloads.clone(),
@@ -266,14 +286,6 @@ impl ProgressTable {
                 },
             })
             .collect()
-    }
-
-    fn lock(&self) -> std::sync::MutexGuard<'_, Entries> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock_duplicates(&self) -> std::sync::MutexGuard<'_, DuplicateAgents> {
-        self.duplicates.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

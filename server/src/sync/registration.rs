@@ -21,7 +21,7 @@ const RESTRICTED_DOMAIN: &str = "node-restriction.kubernetes.io";
 /// # Errors
 /// Returns the first problem.
 pub(super) fn validate(hello: &Hello) -> Result<(), String> {
-    let texts = [&hello.node_name, &hello.mode, &hello.version, &hello.metrics_address, &hello.pod_cidr];
+    let texts = [&hello.node_name, &hello.mode, &hello.version, &hello.commit, &hello.metrics_address, &hello.pod_cidr];
     let mut texts = texts.into_iter().chain([&hello.other_pod_cidr]).chain(&hello.node_ips);
     if texts.any(|text| text.len() > MAX_TEXT_BYTES || text.contains(char::is_control)) {
         return Err(format!("a field of Hello has control characters or more than {MAX_TEXT_BYTES} bytes"));

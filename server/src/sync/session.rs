@@ -167,6 +167,7 @@ impl Session {
         let shared = self.shared.clone();
         let (replaced, queries) = shared.links.register(&self.node);
         self.replaced = Some(replaced.clone());
+        shared.board.set_commit(&self.node, &self.hello.commit);
         shared.board.insert(&self.node, self.initial_status());
         let (rejected, leaving) = (self.host_reports.rejected.clone(), self.failover.leaving.clone());
         let report_rejected = async {

@@ -2,9 +2,10 @@
 //!
 //! Invariant: only a node's newest stream is registered, and every older stream has been notified that it was replaced.
 
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::{DataplaneAnswer, DataplaneQuery};
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
@@ -32,13 +33,13 @@ impl StreamRegistry {
     /// Returns the names of the connected nodes.
     #[must_use]
     pub fn connected(&self) -> Vec<String> {
-        self.lock().keys().cloned().collect()
+        self.streams.locked().keys().cloned().collect()
     }
 
     /// Queries a node for the rules in its kernel. Returns `None` if it is not connected to this server or does not
     /// respond in time.
     pub async fn query_dataplane(&self, node: &str, query: DataplaneQuery) -> Option<DataplaneAnswer> {
-        let queries = self.lock().get(node)?.queries.clone();
+        let queries = self.streams.locked().get(node)?.queries.clone();
         let (reply, response) = oneshot::channel();
         queries.send((Box::new(query), reply)).await.ok()?;
         tokio::time::timeout(DATAPLANE_TIMEOUT, response).await.ok()?.ok()
@@ -63,7 +64,7 @@ impl StreamRegistry {
     /// for queries.
     pub(super) fn register(&self, node: &str) -> (CancellationToken, mpsc::Receiver<PendingQuery>) {
         let ((queries, receiver), replaced) = (mpsc::channel(4), CancellationToken::new());
-        let mut streams = self.lock();
+        let mut streams = self.streams.locked();
         if let Some(older) = streams.insert(node.to_owned(), StreamHandle { queries, replaced: replaced.clone() }) {
             older.replaced.cancel();
         }
@@ -75,15 +76,11 @@ impl StreamRegistry {
     /// Unregisters a stream unless it was replaced. `on_removed` runs under the lock, before another stream can
     /// register.
     pub(super) fn unregister(&self, node: &str, replaced: &CancellationToken, on_removed: impl FnOnce()) {
-        let mut streams = self.lock();
+        let mut streams = self.streams.locked();
         if !replaced.is_cancelled() {
             streams.remove(node);
             on_removed();
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, StreamHandle>> {
-        self.streams.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

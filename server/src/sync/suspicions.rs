@@ -5,9 +5,10 @@
 
 use crate::sync::session::Sessions;
 use fairlead_proto::internal::v1::{ReportNodesRequest, ReportedSuspicion};
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::HostSuspicion;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 use tokio::time::timeout;
@@ -59,7 +60,7 @@ pub(crate) struct SuspicionQueue {
 impl SuspicionQueue {
     pub(super) fn push(&self, entry: QueuedSuspicion) {
         let key = (entry.reporter.clone(), entry.suspicion.node.clone());
-        let mut entries = self.lock();
+        let mut entries = self.entries.locked();
         let has_room = entries.len() < MAX_QUEUED;
         if entries.get(&key).map_or(has_room, |queued| queued.arrived < entry.arrived) {
             entries.insert(key, entry);
@@ -69,17 +70,13 @@ impl SuspicionQueue {
 
     /// Empties the queue, and returns the suspicions that are not too old.
     pub(crate) fn take(&self, now: Instant) -> Vec<QueuedSuspicion> {
-        let entries = std::mem::take(&mut *self.lock());
+        let entries = std::mem::take(&mut *self.entries.locked());
         entries.into_values().filter(|entry| now.saturating_duration_since(entry.arrived) < MAX_AGE).collect()
     }
 
     /// Waits until a suspicion has been pushed since the last call. Cancel safe.
     pub(crate) async fn pushed(&self) {
         self.pushed.notified().await;
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<(String, String), QueuedSuspicion>> {
-        self.entries.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -1,6 +1,7 @@
 //! Pure functions that reduce objects to the fields that a node's view contains.
 
 use crate::machine::derive::ZONE_LABEL;
+use fairlead_proto::model::CLUSTER_IP_NONE;
 use fairlead_proto::model::{annotations, assignment, pod_network, workload};
 use fairlead_proto::v1::{
     Condition, Endpoint, EndpointPort, Node, NodeItem, ObjectMeta, Pod, PodStatus, Service, ServiceItem,
@@ -50,16 +51,16 @@ pub fn node_endpoint(endpoint: &Endpoint) -> Endpoint {
 pub fn service_item(service: &Service) -> Option<ServiceItem> {
     let metadata = service.metadata.as_ref()?;
     let spec = service.spec.as_ref()?;
-    if spec.r#type == "ExternalName" || metadata.labels.contains_key(PROXY_NAME_LABEL) {
+    if spec.is_external_name() || metadata.labels.contains_key(PROXY_NAME_LABEL) {
         return None;
     }
     let cluster_ips: Vec<String> =
         if spec.cluster_ips.is_empty() { vec![spec.cluster_ip.clone()] } else { spec.cluster_ips.clone() };
-    if cluster_ips.iter().any(|ip| ip.is_empty() || ip == "None") {
+    if cluster_ips.iter().any(|ip| ip.is_empty() || ip == CLUSTER_IP_NONE) {
         return None;
     }
     let ingress = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
-    let affinity = if spec.session_affinity == "ClientIP" {
+    let affinity = if spec.has_client_ip_affinity() {
         let config = spec.session_affinity_config.as_ref().and_then(|config| config.client_ip.as_ref());
         config.and_then(|config| config.timeout_seconds).map_or(10_800, i32::unsigned_abs)
     } else {
@@ -89,8 +90,8 @@ pub fn service_item(service: &Service) -> Option<ServiceItem> {
             .unwrap_or_default(),
         load_balancer_source_ranges: spec.load_balancer_source_ranges.clone(),
         affinity_seconds: affinity,
-        internal_local: spec.internal_traffic_policy.as_deref() == Some("Local"),
-        external_local: spec.external_traffic_policy == "Local",
+        internal_local: spec.is_internal_traffic_local(),
+        external_local: spec.is_external_traffic_local(),
         health_check_node_port: spec.health_check_node_port.unsigned_abs(),
         traffic_distribution: spec.traffic_distribution.clone().unwrap_or_default(),
         annotations: metadata
@@ -109,7 +110,7 @@ pub fn service_item(service: &Service) -> Option<ServiceItem> {
 pub fn pod_item(pod: &Pod) -> Pod {
     let metadata = pod.metadata.clone().unwrap_or_default();
     let status = pod.status.clone().unwrap_or_default();
-    let ready = status.conditions.iter().find(|condition| condition.r#type == "Ready");
+    let ready = status.conditions.iter().find(|condition| condition.is_readiness());
     Pod {
         metadata: Some(ObjectMeta {
             name: metadata.name,

@@ -7,10 +7,11 @@ use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::middleware::Next;
 use axum::response::Response;
+use fairlead_proto::lock::MutexExt as _;
 use http_body_util::BodyExt as _;
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
@@ -80,7 +81,7 @@ impl ConnectionLimit {
     }
 
     fn try_acquire(self: &Arc<Self>) -> Option<ConnectionSlot> {
-        let mut connections = self.lock();
+        let mut connections = self.connections.locked();
         if connections.by_id.len() >= self.limit {
             let is_idle = |(requests, evicted): &&(InFlightCount, CancellationToken)| {
                 requests.load(Ordering::Relaxed) == 0 && !evicted.is_cancelled()
@@ -96,15 +97,11 @@ impl ConnectionLimit {
         connections.by_id.insert(id, (requests.clone(), evicted.clone()));
         Some(ConnectionSlot { limit: self.clone(), id, requests, wanted: evicted })
     }
-
-    fn lock(&self) -> MutexGuard<'_, OpenConnections> {
-        self.connections.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        self.limit.lock().by_id.remove(&self.id);
+        self.limit.connections.locked().by_id.remove(&self.id);
         // Only the accept loop waits, so there is at most one waiter.
         self.limit.released.notify_one();
     }

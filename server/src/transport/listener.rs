@@ -10,12 +10,13 @@ use crate::pki::Identity;
 use crate::pki::identity::issuer;
 use crate::pki::revocation::{RevocationList, TrackedCertificate};
 use crate::transport::connection_limit::ConnectionLimit;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::simulation::{self, Duplex};
 use rustls::ServerConfig;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -206,7 +207,7 @@ async fn accept(
 fn record_failed_handshake(remote: SocketAddr, why: &str) {
     static LAST_LOGGED: Mutex<Option<Instant>> = Mutex::new(None);
     metrics::counter!("fairlead_api_failed_handshakes_total").increment(1);
-    let mut last_logged = LAST_LOGGED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut last_logged = LAST_LOGGED.locked();
     if last_logged.is_none_or(|last_logged| last_logged.elapsed() > FAILURE_LOG_INTERVAL) {
         *last_logged = Some(Instant::now());
         tracing::info!(%remote, why, "TLS handshake failed");

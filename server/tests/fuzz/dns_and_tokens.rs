@@ -3,8 +3,9 @@
 use super::driver::{Target, fuzz};
 use super::fixtures;
 use fairlead_proto::token::JoinToken;
-use fairlead_server_dns::compat::message::{View, receive, reply};
-use fairlead_server_dns::message::{Origin, Received, UnavailableReason};
+use fairlead_server_dns::Role;
+use fairlead_server_dns::exchange::{Barrier, Exchange};
+use fairlead_server_dns::message::Origin;
 use fairlead_server_dns::zone::Zone;
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_server::net::xfer::Protocol;
@@ -35,16 +36,11 @@ fn dns_messages() {
         json!({"apiVersion": "v1", "kind": "Endpoints", "metadata": metadata, "subsets": subsets}),
     );
     let zone = Zone::new("cluster.local", 5).unwrap();
-    let data = fairlead_server::dns::changes::build(&zone, &snapshot.state, "");
+    let server = Exchange::new(Role::Server, fairlead_server::dns::changes::build(&zone, &snapshot.state, ""));
     let property = |input: &[u8]| {
-        let views = [
-            View::Fresh(&data),
-            View::Stale(&data),
-            View::Nothing(UnavailableReason::NoQuorum),
-            View::Nothing(UnavailableReason::Overload),
-        ];
+        let barriers = [Barrier::Confirmed, Barrier::Stale, Barrier::TooStale, Barrier::Overloaded];
         let outcomes = [Protocol::Udp, Protocol::Tcp]
-            .map(|protocol| views.map(|view| check_dns_reply(&zone, view, protocol, input)));
+            .map(|protocol| barriers.map(|barrier| check_dns_reply(&server, barrier, protocol, input)));
         outcomes.map(|outcomes| outcomes.join(" ")).join(" ")
     };
     let dictionary = [
@@ -71,18 +67,11 @@ fn dns_messages() {
 
 /// Property: a reply parses, matches its request and fits the size limit. Responses and incomplete headers get no
 /// reply.
-fn check_dns_reply(zone: &Zone, view: View<'_>, protocol: Protocol, input: &[u8]) -> String {
+fn check_dns_reply(server: &Exchange, barrier: Barrier, protocol: Protocol, input: &[u8]) -> String {
     let origin = Origin { client: "192.0.2.7:4242".parse().unwrap(), protocol, server: None };
     let is_request = input.len() >= 12 && input[2] & 0x80 == 0;
-    let (bytes, lookup_result) = match receive(zone, input.to_vec(), origin) {
-        Received::Ignore => {
-            return "ignored".to_owned();
-        }
-        Received::Reply(bytes) => (bytes, None),
-        Received::Question(question) => {
-            let (bytes, code) = reply(&question, view);
-            (bytes, Some(code))
-        }
+    let Some(bytes) = server.reply(input.to_vec(), origin, barrier) else {
+        return "ignored".to_owned();
     };
     assert!(is_request && bytes[..2] == input[..2] && bytes[2] & 0x80 != 0);
     let limit = if protocol == Protocol::Udp { 1232 } else { 65_535 };
@@ -93,13 +82,12 @@ fn check_dns_reply(zone: &Zone, view: View<'_>, protocol: Protocol, input: &[u8]
         assert!(bytes.len() <= 512, "{} bytes without EDNS", bytes.len());
     }
     assert_eq!(message.metadata.id.to_be_bytes(), input[..2]);
-    if let Some(lookup_code) = lookup_result {
-        assert!(code == lookup_code || code == ResponseCode::ServFail, "{code} {lookup_code}");
+    if matches!(code, ResponseCode::NoError | ResponseCode::NXDomain | ResponseCode::ServFail) {
         if let Ok(request) = Message::from_vec(input) {
             assert_eq!(message.edns.is_some(), request.edns.is_some());
             assert_eq!(message.queries, request.queries);
         }
-        if matches!(view, View::Nothing(_)) {
+        if matches!(barrier, Barrier::TooStale | Barrier::Overloaded) {
             assert!(code == ResponseCode::ServFail && message.answers.is_empty());
         }
     }

@@ -7,6 +7,7 @@ use crate::iptables::rule::{Rule, Target};
 use crate::iptables::{ChainNames, FamilyTable, Table};
 use std::collections::BTreeSet;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::iptables::bindings::*;
 

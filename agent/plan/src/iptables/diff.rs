@@ -19,6 +19,7 @@ use crate::{Family, NodeFacts};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::iptables::diff::*;
 

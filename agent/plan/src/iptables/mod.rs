@@ -33,6 +33,7 @@ use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::fmt;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::iptables::*;
 

@@ -8,6 +8,7 @@ use crate::iptables::{ChainNames, FamilyTable, Table};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::iptables::observed::*;
 

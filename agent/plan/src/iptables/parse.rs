@@ -9,6 +9,7 @@ use crate::service::Protocol;
 use ipnet::IpNet;
 use std::net::IpAddr;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::iptables::parse::*;
 

@@ -10,6 +10,7 @@ use ipnet::IpNet;
 use std::fmt;
 use std::net::SocketAddr;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::iptables::rule::*;
 

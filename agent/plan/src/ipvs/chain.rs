@@ -14,6 +14,7 @@ use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::ipvs::chain::*;
 

@@ -35,6 +35,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::net::IpAddr;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::ipvs::*;
 

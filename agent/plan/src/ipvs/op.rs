@@ -14,6 +14,7 @@ use ipnet::IpNet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::ipvs::op::*;
 

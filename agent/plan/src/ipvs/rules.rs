@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::ipvs::rules::*;
 

@@ -13,6 +13,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::ipvs::server::*;
 

@@ -18,6 +18,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::nftables::diff::*;
 

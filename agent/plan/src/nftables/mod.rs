@@ -41,6 +41,7 @@ use crate::{Family, NodeFacts};
 use fairlead_proto::view::ServiceView;
 use std::collections::BTreeMap;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::nftables::*;
 

@@ -9,6 +9,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::nftables::pool::*;
 

@@ -26,6 +26,7 @@ use crate::{Family, NodeFacts};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::nftables::structure::*;
 

@@ -17,6 +17,7 @@ use crate::{Family, NodeFacts};
 use fairlead_proto::view::ServiceView;
 use std::fmt;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::plane::*;
 

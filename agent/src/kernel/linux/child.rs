@@ -6,12 +6,13 @@
 //! Invariant: a program that was given up on receives no more input, so it cannot apply a batch after a newer one.
 
 use fairlead_proto::hangs;
+use fairlead_proto::lock::MutexExt as _;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::io::{self, Write as _};
 use std::process::{Command, Output, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 /// How long a program may use no CPU time.
@@ -58,24 +59,24 @@ pub(super) fn run(program: &str, arguments: &[&str], input: &str, stall_limit: D
             Err(RecvTimeoutError::Disconnected) => return Err(io::Error::other("its thread panicked")),
             Err(RecvTimeoutError::Timeout) => {}
         }
-        let Stage::Running(pid) = *lock(&stage) else { continue };
+        let Stage::Running(pid) = *stage.locked() else { continue };
         // If the CPU time cannot be read, only the overall limit applies.
         let ticks = cpu_ticks(pid);
         if ticks.is_none() || ticks != last_ticks {
             (last_progress, last_ticks) = (track(), ticks);
         }
     }
-    if let Stage::Running(pid) = std::mem::replace(&mut *lock(&stage), Stage::Over) {
+    if let Stage::Running(pid) = std::mem::replace(&mut *stage.locked(), Stage::Over) {
         let _ = kill(pid, Signal::SIGKILL);
     }
-    lock(&ABANDONED).push((program.to_owned(), Arc::downgrade(&stage)));
+    ABANDONED.locked().push((program.to_owned(), Arc::downgrade(&stage)));
     let message = format!("it did not finish within {} s and was killed", started.elapsed().as_secs());
     Err(io::Error::new(io::ErrorKind::TimedOut, message))
 }
 
 fn run_to_end(mut command: Command, input: &str, stage: &Mutex<Stage>) -> io::Result<Output> {
     let mut child = command.spawn()?;
-    let mut current = lock(stage);
+    let mut current = stage.locked();
     match *current {
         Stage::Starting => *current = Stage::Running(Pid::from_raw(child.id().cast_signed())),
         _ => drop(child.kill()),
@@ -86,13 +87,13 @@ fn run_to_end(mut command: Command, input: &str, stage: &Mutex<Stage>) -> io::Re
     std::thread::scope(|scope| {
         scope.spawn(move || stdin.map(|mut pipe| pipe.write_all(input.as_bytes())));
         let output = child.wait_with_output();
-        *lock(stage) = Stage::Over;
+        *stage.locked() = Stage::Over;
         output
     })
 }
 
 fn count_abandoned(program: &str) -> usize {
-    let mut abandoned = lock(&ABANDONED);
+    let mut abandoned = ABANDONED.locked();
     abandoned.retain(|(_, stage)| stage.strong_count() > 0);
     abandoned.iter().filter(|(name, _)| name == program).count()
 }
@@ -102,10 +103,6 @@ fn cpu_ticks(pid: Pid) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The second field is the program's name in parentheses, which may contain spaces.
     stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(4).map(|field| field.parse::<u64>().ok()).sum()
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

@@ -28,6 +28,7 @@ pub use program::in_namespace;
 pub(crate) use program::run;
 pub(crate) use wire::parse_address as address_of;
 
+#[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::kernel::linux::*;
 

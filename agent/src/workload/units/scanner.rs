@@ -1,4 +1,6 @@
 //! Reads the state of systemd's services and of the units that workload files refer to, and caches it.
+//!
+//! A name that has not been looked up yet counts as unknown, so a restarted agent keeps the pod of an alias.
 
 use super::{PROBE_UNIT_PREFIX, PendingChanges};
 use crate::disk_worker::DiskWorker;

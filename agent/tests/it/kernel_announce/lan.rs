@@ -1,7 +1,6 @@
 //! A LAN of network namespaces: a switch, the nodes `n1` and `n2` with default settings, and a client.
 
-use crate::common::net::sh;
-use fairlead_agent::kernel::linux::in_namespace;
+use fairlead_testkit::namespace::Namespaces;
 use socket2::{Domain, Protocol, Socket, Type};
 use std::collections::BTreeSet;
 use std::io::{ErrorKind, Read as _, Write as _};
@@ -16,7 +15,7 @@ const QUIET: Duration = Duration::from_millis(500);
 
 /// The namespaces. They are deleted on drop.
 pub struct Lan {
-    prefix: String,
+    namespaces: Namespaces,
 }
 
 /// Records the ARP and IPv6 frames that reach the client.
@@ -25,16 +24,15 @@ pub struct Capture(Socket);
 impl Lan {
     /// Creates the LAN. TCP port 8080 of each node responds with the node's name and the peer's address.
     pub fn build(tag: &str) -> Self {
-        let lan = Self { prefix: format!("fl{}-lan{tag}", std::process::id()) };
+        let lan = Self { namespaces: Namespaces::new(tag) };
         for name in ["switch", "n1", "n2", "client"] {
-            sh(&format!("ip netns add {}{name}", lan.prefix));
-            lan.run(name, "ip link set lo up");
+            lan.namespaces.add(name).unwrap();
             // A new namespace inherits the IPv4 settings of the machine that runs the test.
             lan.run(name, "sysctl -qw net.ipv6.conf.default.accept_dad=0 net.ipv4.ip_forward=0");
         }
         lan.run("switch", "ip link add lan up type bridge mcast_snooping 0");
         for (name, number) in HOSTS {
-            let peer = format!("peer name eth0 address 02:00:00:00:00:0{number} netns {}{name}", lan.prefix);
+            let peer = format!("peer name eth0 address 02:00:00:00:00:0{number} netns {}", lan.namespaces.name(name));
             lan.run("switch", &format!("ip link add name to-{name} master lan up type veth {peer}"));
             lan.run(name, "ip link set eth0 up");
             lan.run(name, &format!("ip address add 192.0.2.{number}/24 dev eth0"));
@@ -54,17 +52,17 @@ impl Lan {
 
     /// Returns the file that refers to a host's namespace.
     pub fn path(&self, host: &str) -> PathBuf {
-        format!("/run/netns/{}{host}", self.prefix).into()
+        self.namespaces.path(host)
     }
 
     /// Runs a command line on a host, and returns its output.
     pub fn run(&self, host: &str, line: &str) -> String {
-        sh(&format!("ip netns exec {}{host} {line}", self.prefix))
+        self.namespaces.run(host, line).unwrap()
     }
 
     /// Runs `work` on a new thread in a host's namespace.
     pub fn inside<T: Send>(&self, host: &str, work: impl FnOnce() -> T + Send) -> T {
-        in_namespace(Some(&self.path(host)), work).unwrap()
+        self.namespaces.inside(host, work)
     }
 
     /// Connects from a host, and returns the response, "refused", "silence" or another error.
@@ -118,13 +116,5 @@ impl Capture {
             nodes.extend(HOSTS[..2].iter().filter(|(_, number)| is_claim && frame[11] == *number).map(|host| host.0));
         }
         nodes.into_iter().collect()
-    }
-}
-
-impl Drop for Lan {
-    fn drop(&mut self) {
-        for name in ["n1", "n2", "client", "switch"] {
-            let _ = std::process::Command::new("ip").args(["netns", "del", &format!("{}{name}", self.prefix)]).output();
-        }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::addresses::HostAddress;
 use super::layout::{DNS_PORT, GRPC_PORT, HTTPS_PORT, PEER_PORT};
-use crate::client::findings::Finding;
+use crate::client::diagnosis::findings::Finding;
 use crate::system::command;
 use fairlead_agent::host::ruleset::{Blocker, Hook, Packet, Ruleset};
 use serde::{Deserialize, Serialize};

@@ -26,6 +26,7 @@ use crate::client::config::{self, ClientConfig};
 use crate::client::failure::Failure;
 use crate::system::files;
 use clap::Args;
+use fairlead_proto::error_chain::with_causes;
 use std::fs::File;
 use std::net::IpAddr;
 use std::path::Path;
@@ -78,7 +79,7 @@ pub fn request_error(failure: Failure) -> anyhow::Error {
 
 /// Converts an error and its causes to the failure of a command.
 pub fn command_failure(error: anyhow::Error) -> Failure {
-    Failure::local(crate::error_text::with_causes(&error))
+    Failure::local(with_causes(&*error))
 }
 
 /// Reads the administrator's configuration if this host is a server.

@@ -9,9 +9,9 @@ use super::layout::{
 use super::plan::Plan;
 use super::record::{Lock, Phase, Record};
 use super::{HostArgs, require_root, units};
-use crate::client::check::host::{self, ClockSkew, Roles};
-use crate::client::check::{host_facts, topic};
-use crate::client::findings::{Finding, Level, any_wrong};
+use crate::client::diagnosis::check::host::{self, ClockSkew, Roles};
+use crate::client::diagnosis::check::{host_facts, topic};
+use crate::client::diagnosis::findings::{Finding, Level, any_wrong};
 use crate::system::{files, systemd};
 use fairlead_proto::convert::is_dns1123_subdomain;
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};

@@ -10,10 +10,11 @@ use axum::extract::{Request, State};
 use axum::response::sse::{Event, Sse};
 use axum::response::{AppendHeaders, Html, IntoResponse, Response};
 use axum::serve::ListenerExt as _;
+use fairlead_proto::lock::MutexExt as _;
 use http::header::{ALLOW, CONTENT_TYPE, SET_COOKIE};
 use http::request::Parts;
 use http::{HeaderValue, StatusCode};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -79,7 +80,7 @@ async fn respond(State(site): State<Arc<Site>>, request: Request) -> Response {
 
 impl Site {
     async fn dispatch(&self, Parts { method, uri, headers, .. }: &Parts) -> Result<Response, Refusal> {
-        let access = || self.access.lock().unwrap_or_else(PoisonError::into_inner);
+        let access = || self.access.locked();
         access().check_source(method, uri, headers)?;
         // These hold no data, and the page that asks for the token needs them.
         if let Some((_, content_type, content)) = ASSETS.iter().find(|(path, ..)| *path == uri.path()) {

@@ -2,8 +2,9 @@
 
 use super::model::Model;
 use super::route::Page;
+use fairlead_proto::lock::MutexExt as _;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -36,7 +37,7 @@ impl Shared {
 
     /// Locks the model. Use [`Self::update`] for a change that pages must show.
     pub fn model(&self) -> MutexGuard<'_, Model> {
-        self.model.lock().unwrap_or_else(PoisonError::into_inner)
+        self.model.locked()
     }
 
     /// Changes the model and notifies the subscribers.
@@ -80,7 +81,7 @@ impl Shared {
     }
 
     fn lock_pages(&self) -> MutexGuard<'_, BTreeMap<Page, Instant>> {
-        let mut pages = self.pages.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pages = self.pages.locked();
         pages.retain(|_, rendered| rendered.elapsed() < PAGE_LIFETIME);
         pages
     }

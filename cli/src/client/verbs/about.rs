@@ -6,6 +6,7 @@ use crate::client::output::{print, to_json_string, to_yaml_string};
 use crate::client::table::Aligner;
 use crate::options::GlobalOptions;
 use clap::{Args, ValueEnum};
+use fairlead_proto::build_info;
 use serde_json::json;
 
 /// Flags of `api-resources`.
@@ -98,34 +99,48 @@ fn render_resources(args: &ApiResourcesArgs) -> Result<String, Failure> {
 /// # Errors
 /// Fails if the output format is unknown or no server responds. In the latter case the client version is still printed.
 pub async fn version(global: &GlobalOptions, args: &VersionArgs) -> Result<(), Failure> {
-    let client_version = concat!("v", env!("CARGO_PKG_VERSION"));
-    let server_result = if args.client { None } else { Some(fetch_server_version(global).await) };
-    let (server_version, failure) = match server_result {
-        None => (None, None),
-        Some(Ok(version)) => (Some(format!("v{version}")), None),
-        Some(Err(failure)) => (None, Some(failure)),
-    };
+    let client = Build { version: env!("CARGO_PKG_VERSION").to_owned(), commit: build_info::commit().to_owned() };
+    let server = if args.client { Ok(None) } else { fetch_server_build(global).await.map(Some) };
+    let known_server = server.as_ref().ok().and_then(Option::as_ref);
     match args.output.as_deref() {
         Some(format @ ("json" | "yaml")) => {
-            let mut value = json!({"clientVersion": {"gitVersion": client_version}});
-            if let Some(server_version) = &server_version {
-                value["serverVersion"] = json!({"gitVersion": server_version});
+            let mut value = json!({"clientVersion": client.to_json()});
+            if let Some(server) = known_server {
+                value["serverVersion"] = server.to_json();
             }
             print(&if format == "json" { to_json_string(&value)? } else { to_yaml_string(&value)? })?;
         }
         None | Some("") => {
-            print(&format!("Client Version: {client_version}\n"))?;
-            if let Some(server_version) = &server_version {
-                print(&format!("Server Version: {server_version}\n"))?;
+            print(&client.to_text("Client"))?;
+            if let Some(server) = known_server {
+                print(&server.to_text("Server"))?;
             }
         }
         Some(_) => return Err(Failure::local("--output must be 'yaml' or 'json'")),
     }
-    failure.map_or(Ok(()), Err)
+    server.map(drop)
 }
 
-async fn fetch_server_version(global: &GlobalOptions) -> Result<String, Failure> {
-    Ok(global.session()?.servers.status().await?.version)
+struct Build {
+    version: String,
+    /// Empty if unknown.
+    commit: String,
+}
+
+impl Build {
+    fn to_json(&self) -> serde_json::Value {
+        json!({"gitVersion": format!("v{}", self.version), "gitCommit": self.commit})
+    }
+
+    fn to_text(&self, side: &str) -> String {
+        let commit = if self.commit.is_empty() { String::new() } else { format!("{side} Commit: {}\n", self.commit) };
+        format!("{side} Version: v{}\n{commit}", self.version)
+    }
+}
+
+async fn fetch_server_build(global: &GlobalOptions) -> Result<Build, Failure> {
+    let status = global.session()?.servers.status().await?;
+    Ok(Build { version: status.version, commit: status.commit })
 }
 
 /// Runs `completion`.

@@ -1,13 +1,13 @@
 //! The `check` command: checks the cluster, or this host with `--pre`, and reports each problem with a suggested fix.
 
-use crate::client::check::host::Roles;
-use crate::client::check::node_facts::{self, PROGRAMMED_TIMEOUT};
-use crate::client::check::{
+use crate::client::diagnosis::check::host::Roles;
+use crate::client::diagnosis::check::node_facts::{self, PROGRAMMED_TIMEOUT};
+use crate::client::diagnosis::check::{
     Section, addresses, cluster, cluster_facts, count_findings, endpoints, host, host_facts, nodes, overlaps,
     render_sections, service_facts, tolerate_service_faults,
 };
+use crate::client::diagnosis::findings::{Level, TextOrJson};
 use crate::client::failure::Failure;
-use crate::client::findings::{Level, TextOrJson};
 use crate::client::output::print;
 use crate::options::GlobalOptions;
 use crate::options::service_cidr::{configured_service_cidr, service_cidr};
@@ -145,7 +145,7 @@ async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Valu
     sections.extend(addresses::evaluate(services.iter()));
     let traffic = tests.evaluate_cluster(&services.iter().collect::<Vec<_>>(), &status.nodes);
     sections.extend((!traffic.is_empty()).then(|| Section::new("traffic", traffic)));
-    let outside = crate::client::check::conditions::check_pod_network(&status.nodes);
+    let outside = crate::client::diagnosis::check::conditions::check_pod_network(&status.nodes);
     sections.extend(outside.map(|finding| Section::new("pod network", vec![finding])));
     let mut node_results = nodes::evaluate(&status, revision, &dataplanes);
     nodes::add_resolution(&mut node_results, expected.as_ref(), &dataplanes);

@@ -2,9 +2,9 @@
 
 use crate::client::Session;
 use crate::client::connectivity_matrix::{Matrix, NodeResults, render_matrix, to_json, to_junit, total_counts};
+use crate::client::diagnosis::findings::TextOrJson;
 use crate::client::failure::Failure;
 use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
-use crate::client::findings::TextOrJson;
 use crate::client::kinds::Resource;
 use crate::client::output::print;
 use crate::client::scope::reject_empty;

@@ -10,6 +10,7 @@ use crate::client::scope::reject_empty;
 use crate::client::unserved::SkipArgs;
 use crate::options::GlobalOptions;
 use clap::{Args, Subcommand};
+use fairlead_proto::model::CLUSTER_IP_NONE;
 use fairlead_proto::model::pool;
 use fairlead_proto::v1::Kind;
 use serde_json::{Value, json};
@@ -211,7 +212,7 @@ fn build_service(kind: ServiceType) -> Result<(Value, WriteArgs), Failure> {
             (common, "ExternalName", Some(("externalName", Value::from(external_name))))
         }
     };
-    let headless = extra_field.as_ref().is_some_and(|(field, value)| *field == "clusterIP" && value == "None");
+    let headless = extra_field.as_ref().is_some_and(|(field, value)| *field == "clusterIP" && value == CLUSTER_IP_NONE);
     if common.tcp.is_empty() && type_name != "ExternalName" && !headless {
         return Err(Failure::local("at least one tcp port specifier must be provided"));
     }

@@ -1,7 +1,7 @@
 //! The `dataplane` command: queries agents for the rules in their kernels and compares them with the desired state.
 
+use crate::client::diagnosis::findings::TextOrJson;
 use crate::client::failure::Failure;
-use crate::client::findings::TextOrJson;
 use crate::client::output::{print, to_json_string};
 use crate::client::table::Aligner;
 use crate::console::escape_line;

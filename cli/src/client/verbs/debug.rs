@@ -1,7 +1,7 @@
 //! The `debug` command: writes a support bundle as one JSON file. A query that fails is recorded in the bundle and does
 //! not stop the command, because the failure is useful for diagnosis too.
 
-use crate::client::check::nodes;
+use crate::client::diagnosis::check::nodes;
 use crate::client::failure::Failure;
 use crate::client::output::print;
 use crate::client::verbs::status;

@@ -272,7 +272,7 @@ fn moved_addresses<'a>(
     record: &Endpoints,
     drained: &BTreeSet<PodName>,
 ) -> impl Iterator<Item = &'a AddressAssignment> {
-    let is_local = service.spec.as_ref().is_some_and(|spec| spec.external_traffic_policy == "Local");
+    let is_local = service.spec.as_ref().is_some_and(|spec| spec.is_external_traffic_local());
     service.assignments.iter().filter(move |assignment| {
         is_local && drained_endpoints(record, drained).any(|endpoint| endpoint.node_name == assignment.former_owner)
     })
@@ -298,10 +298,10 @@ fn local_traffic(service: &Service, node: &str) -> LocalTraffic {
         && !service.assignments.is_empty()
         && service.assignments.iter().all(is_elsewhere)
         && ingress.count() <= service.assignments.len();
-    match (spec.internal_traffic_policy.as_deref(), spec.external_traffic_policy.as_str()) {
-        (Some("Local"), _) => LocalTraffic::Any,
-        (_, "Local") if !are_addresses_elsewhere => LocalTraffic::Any,
-        (_, "Local") if spec.ports.iter().any(|port| port.node_port != 0) => LocalTraffic::OnlyNodePorts,
+    match (spec.is_internal_traffic_local(), spec.is_external_traffic_local()) {
+        (true, _) => LocalTraffic::Any,
+        (_, true) if !are_addresses_elsewhere => LocalTraffic::Any,
+        (_, true) if spec.ports.iter().any(|port| port.node_port != 0) => LocalTraffic::OnlyNodePorts,
         _ => LocalTraffic::None,
     }
 }

@@ -40,9 +40,10 @@ mod write_order;
 use crate::client::failure::Failure;
 use crate::client::output::{DisplayObject, Format, print};
 use clap::ValueEnum;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::FieldValidation;
 use std::collections::BTreeSet;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 
 /// Part of the warning that servers send for every new Deployment, StatefulSet and DaemonSet.
 const NO_CONTAINERS_WARNING: &str = "starts no containers";
@@ -118,7 +119,7 @@ pub fn print_result(object: DisplayObject, action: &str, format: &Format) -> Res
 /// Prints each warning to standard error. The one that Fairlead starts no containers appears once per kind.
 pub fn print_warnings(warnings: &[String]) {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
-    let mut printed = PRINTED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut printed = PRINTED.locked();
     for warning in warnings {
         if !warning.contains(NO_CONTAINERS_WARNING) || printed.insert(warning.clone()) {
             eprintln!("Warning: {warning}");

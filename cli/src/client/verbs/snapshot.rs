@@ -9,14 +9,15 @@ use crate::options::host_name;
 use crate::options::settings;
 use clap::{Args, Subcommand};
 use fairlead_proto::MAX_MESSAGE_BYTES;
+use fairlead_proto::error_chain::with_causes;
+use fairlead_proto::fs::AtomicFile;
 use fairlead_proto::v1::SaveSnapshotRequest;
 use fairlead_proto::v1::maintenance_client::MaintenanceClient;
 use fairlead_server::storage::backup::{self, BackupInfo};
 use fairlead_server::storage::encryption::{self, Identities, Recipients};
 use serde_json::json;
-use std::fs::OpenOptions;
+use std::fs::File;
 use std::io::{self, Write};
-use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 
 /// Subcommands of `snapshot`.
@@ -127,42 +128,32 @@ async fn save(global: &GlobalOptions, args: &SaveArgs) -> Result<(), Failure> {
     let recipients = Recipients::load(&args.recipient, &args.recipients_file);
     let recipients = recipients.map_err(|error| Failure::local(error.to_string()))?;
     let Session { servers, .. } = global.session()?;
-    let mut temp_path = args.file.as_os_str().to_owned();
-    temp_path.push(".part");
-    let temp_path = PathBuf::from(temp_path);
-    let downloaded = download(&servers, args.stale, recipients.as_ref(), &temp_path).await;
-    let result = downloaded.and_then(|identities| {
-        let contents = verify_snapshot(&temp_path, &identities)?;
-        std::fs::rename(&temp_path, &args.file).map_err(|error| write_failure(&args.file, &error))?;
-        Ok(contents)
-    });
-    if result.is_err() {
-        let _ = std::fs::remove_file(&temp_path);
-    }
-    print(&format!("saved to {}\n{}", args.file.display(), render_summary(&result?)))
+    let temp_path = args.file.with_added_extension("part");
+    let new = AtomicFile::create(temp_path.clone(), 0o600).map_err(|error| write_failure(&temp_path, &error))?;
+    let identities = download(&servers, args.stale, recipients.as_ref(), new.file(), &temp_path).await?;
+    let contents = verify_snapshot(&temp_path, &identities)?;
+    new.commit(&args.file).map_err(|error| write_failure(&args.file, &error))?;
+    print(&format!("saved to {}\n{}", args.file.display(), render_summary(&contents)))
 }
 
-/// Writes the snapshot to `temp_path`, encrypted if there are `recipients`. Returns the identities that open it.
+/// Writes the snapshot to `file`, which is at `temp_path`, encrypted if there are `recipients`. Returns the identities that open it.
 async fn download(
     servers: &ServerPool,
     stale: bool,
     recipients: Option<&Recipients>,
+    file: &File,
     temp_path: &Path,
 ) -> Result<Identities, Failure> {
     let failure = |error: io::Error| write_failure(temp_path, &error);
-    // An existing file would keep its owner and permissions, and a link would be followed.
-    let _ = std::fs::remove_file(temp_path);
-    let file = OpenOptions::new().write(true).create_new(true).mode(0o600).open(temp_path).map_err(failure)?;
     let identities = if let Some(recipients) = recipients {
-        let (mut encrypted, identities) = recipients.encrypt(&file).map_err(failure)?;
+        let (mut encrypted, identities) = recipients.encrypt(file).map_err(failure)?;
         receive(servers, stale, &mut encrypted, temp_path).await?;
         encrypted.finish().map_err(failure)?;
         identities
     } else {
-        receive(servers, stale, &file, temp_path).await?;
+        receive(servers, stale, file, temp_path).await?;
         Identities::default()
     };
-    file.sync_all().map_err(failure)?;
     Ok(identities)
 }
 
@@ -226,7 +217,7 @@ fn to_json(Summary { contents, is_encrypted }: &Summary) -> serde_json::Value {
 }
 
 async fn restore(args: &RestoreArgs) -> Result<(), Failure> {
-    let to_failure = |error: anyhow::Error| Failure::local(crate::error_text::with_causes(&error));
+    let to_failure = |error: anyhow::Error| Failure::local(with_causes(&*error));
     let name = args.name.clone().map_or_else(host_name, Ok).map_err(to_failure)?;
     let initial_members = match &args.initial_cluster {
         Some(text) => settings::parse_initial_cluster(text).map_err(to_failure)?,

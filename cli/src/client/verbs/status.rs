@@ -1,6 +1,6 @@
 //! The `status` command: shows members, nodes and alarms as seen by one server. It works without a leader.
 
-use crate::client::check::timing::format_micros;
+use crate::client::diagnosis::check::timing::format_micros;
 use crate::client::failure::Failure;
 use crate::client::output::{print, to_json_string, to_yaml_string};
 use crate::client::table::Aligner;
@@ -49,6 +49,7 @@ pub(super) fn to_json(status: &StatusResponse) -> Value {
         "revision": status.revision,
         "server": status.server,
         "version": status.version,
+        "commit": status.commit,
         "machineVersion": status.machine_version,
         "clusterDomain": status.cluster_domain,
         "quorum": describe_missing_quorum(status).is_none(),
@@ -89,6 +90,8 @@ fn member_to_json(member: &MemberStatus) -> Value {
         "heartbeatIntervalMs": member.heartbeat_interval_ms,
         "electionTimeoutMs": member.election_timeout_ms,
         "error": member.error,
+        "version": member.version,
+        "commit": member.commit,
     })
 }
 
@@ -103,13 +106,23 @@ fn node_to_json(node: &NodeProgress) -> Value {
         "server": node.server,
         "silentMs": node.silent_ms,
         "version": node.version,
+        "commit": node.commit,
     })
+}
+
+/// Appends the commit, if it is known, as Semantic Versioning's build metadata.
+fn format_build(version: &str, commit: &str) -> String {
+    if commit.is_empty() { version.to_owned() } else { format!("{version}+{commit}") }
 }
 
 fn render_table(status: &StatusResponse) -> String {
     let mut text = format!(
         "Cluster {} at revision {}, machine version {} (reported by {}, version {})\n\n",
-        status.cluster_id, status.revision, status.machine_version, status.server, status.version
+        status.cluster_id,
+        status.revision,
+        status.machine_version,
+        status.server,
+        format_build(&status.version, &status.commit)
     );
     if !status.history_id.is_empty() && status.history_id != status.cluster_id {
         text.push_str(&format!("History {} (since the last restore, recovery or repair)\n\n", status.history_id));
@@ -120,8 +133,10 @@ fn render_table(status: &StatusResponse) -> String {
     if status.members.iter().filter(|member| member.voter).count() == 2 {
         text.push_str(&format!("WARNING: {}\n\n", super::members::TWO_VOTERS));
     }
-    let headers =
-        ["MEMBER", "LEADER", "VOTER", "TERM", "APPLIED", "REVISION", "DIGEST", "ADDRESS", "RTT", "FSYNC", "ERROR"];
+    let headers = [
+        "MEMBER", "LEADER", "VOTER", "TERM", "APPLIED", "REVISION", "DIGEST", "ADDRESS", "RTT", "FSYNC", "VERSION",
+        "ERROR",
+    ];
     let mut rows = vec![headers.map(str::to_owned).to_vec()];
     rows.extend(status.members.iter().map(|member| {
         vec![
@@ -135,6 +150,7 @@ fn render_table(status: &StatusResponse) -> String {
             member.grpc_address.clone(),
             format_micros(member.round_trip_us),
             format_micros(member.fsync_us),
+            format_build(&member.version, &member.commit),
             member.error.clone(),
         ]
     }));
@@ -154,7 +170,7 @@ fn render_table(status: &StatusResponse) -> String {
                 node.mode.clone(),
                 node.server.clone(),
                 format_millis(i64::try_from(node.silent_ms).unwrap_or(i64::MAX)),
-                node.version.clone(),
+                format_build(&node.version, &node.commit),
                 node.error.clone(),
             ]
         }));

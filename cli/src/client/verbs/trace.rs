@@ -2,8 +2,8 @@
 //! rules.
 
 use crate::client::Session;
+use crate::client::diagnosis::findings::TextOrJson;
 use crate::client::failure::Failure;
-use crate::client::findings::TextOrJson;
 use crate::client::output::print;
 use crate::console::escape_line;
 use crate::options::GlobalOptions;

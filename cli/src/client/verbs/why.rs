@@ -1,16 +1,16 @@
 //! The `why` command: collects the state of a Service and the nodes, and explains why the Service does not work.
 
 use crate::client::Session;
-use crate::client::check::addresses::{PROBING_POLL_INTERVAL, PROBING_TIMEOUT, is_probing};
-use crate::client::check::node_facts::{PROGRAMMED_TIMEOUT, test_paths};
+use crate::client::diagnosis::check::addresses::{PROBING_POLL_INTERVAL, PROBING_TIMEOUT, is_probing};
+use crate::client::diagnosis::check::node_facts::{PROGRAMMED_TIMEOUT, test_paths};
+use crate::client::diagnosis::findings::{TextOrJson, any_wrong};
+use crate::client::diagnosis::why::nodes::outage;
+use crate::client::diagnosis::why::{Diagnosis, ServiceFacts, diagnose_missing_quorum, diagnose_service};
 use crate::client::failure::Failure;
 use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
-use crate::client::findings::{TextOrJson, any_wrong};
 use crate::client::kinds::{Resource, SERVICES};
 use crate::client::output::print;
 use crate::client::verbs::status::describe_missing_quorum;
-use crate::client::why::nodes::outage;
-use crate::client::why::{Diagnosis, ServiceFacts, diagnose_missing_quorum, diagnose_service};
 use crate::console::escape_line;
 use crate::options::GlobalOptions;
 use clap::Args;
@@ -128,7 +128,7 @@ async fn collect_facts(session: &Session, mut facts: ServiceFacts) -> Result<Ser
     }
     let resolve = ResolveQuery { namespace: namespace.to_owned(), name: name.to_owned(), ..ResolveQuery::default() };
     let request = DataplaneRequest { diff: true, resolve: Some(resolve), ..DataplaneRequest::default() };
-    let is_alias = facts.service.iter().flat_map(|service| &service.spec).any(|spec| spec.r#type == "ExternalName");
+    let is_alias = facts.service.iter().flat_map(|service| &service.spec).any(|spec| spec.is_external_name());
     let tests = async { if is_alias { None } else { Some(test_paths(&session.servers, Some(facts.path())).await) } };
     let (responses, tests) = tokio::join!(session.servers.dataplane(request), tests);
     facts.paths = tests.map(Arc::new);
@@ -138,7 +138,7 @@ async fn collect_facts(session: &Session, mut facts: ServiceFacts) -> Result<Ser
         facts.drift.extend(response.diff.as_ref().map(|diff| (node.node.clone(), diff.count)));
         facts.responses.insert(node.node, response);
     }
-    if facts.service.as_ref().and_then(|service| service.spec.as_ref()).is_some_and(|spec| spec.cluster_ip == "None") {
+    if facts.service.as_ref().and_then(|service| service.spec.as_ref()).is_some_and(|spec| spec.is_headless()) {
         facts.later_endpoints = Some(get_endpoints().await?.unwrap_or_default());
     }
     Ok(facts)

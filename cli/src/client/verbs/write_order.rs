@@ -4,6 +4,7 @@
 //! is kept wherever a result could depend on it: between kinds, for one object, and for addresses and ports.
 
 use crate::client::output::str_at;
+use fairlead_proto::model::CLUSTER_IP_NONE;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::ops::Range;
@@ -37,7 +38,7 @@ fn is_independent(manifest: &Value) -> bool {
         "ConfigMap" | "Pod" => true,
         "Service" => {
             ["", "ClusterIP", "ExternalName"].contains(&str_at(manifest, "/spec/type"))
-                && ["", "None"].contains(&str_at(manifest, "/spec/clusterIP"))
+                && ["", CLUSTER_IP_NONE].contains(&str_at(manifest, "/spec/clusterIP"))
                 && is_unset("clusterIPs")
                 && is_unset("externalIPs")
                 // A manifest without a type can update a Service of any type.

@@ -3,9 +3,9 @@
 
 use super::APP;
 use crate::client::CALL_TIMEOUT;
-use crate::cluster::lock;
 use crate::hosts::Host;
 use crate::workload::RunContext;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::objects_client::ObjectsClient;
 use fairlead_proto::v1::{Kind, Object, WatchRequest};
 use std::collections::{BTreeMap, BTreeSet};
@@ -114,7 +114,7 @@ async fn read_stream(context: &RunContext, host: Host, kind: Kind, revision: &mu
             && let Some(state) = state_of(object)
         {
             let change = Change { seen: context.now(), state };
-            lock(&context.failover.changes).entry(object.metadata().revision).or_insert(change);
+            context.failover.changes.locked().entry(object.metadata().revision).or_insert(change);
         }
         if *revision > 0 || message.initial_events_end {
             *revision = message.revision;

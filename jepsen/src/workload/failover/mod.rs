@@ -9,12 +9,12 @@ pub mod changes;
 pub mod survey;
 
 use super::{RunContext, Worker};
-use crate::cluster::lock;
 use crate::hosts::Host;
 use crate::nemesis::hosts::HostFault;
 use crate::random::Random;
 use anyhow::Context as _;
 use changes::{Changes, View};
+use fairlead_proto::lock::MutexExt as _;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use survey::{STEADY_SURVEYS, Survey};
@@ -111,7 +111,7 @@ pub async fn run(context: Arc<RunContext>, random: Random, faults: &'static [Hos
 /// Injects a fault on the owner of a random address, and heals it after `duration` or once the cluster has settled.
 async fn disturb(worker: &mut Worker, fault: HostFault, duration: Option<Duration>) -> anyhow::Result<()> {
     let context = worker.stage.clone();
-    let owners = View::latest(&lock(&context.failover.changes)).owners;
+    let owners = View::latest(&context.failover.changes.locked()).owners;
     let owners: Vec<u8> = owners.values().filter_map(|owner| owner.strip_prefix('a')?.parse().ok()).collect();
     let agent = worker.random.choose(&owners).unwrap_or(1);
     let (node, began) = (Host::Agent(agent).name(), context.now());
@@ -122,7 +122,7 @@ async fn disturb(worker: &mut Worker, fault: HostFault, duration: Option<Duratio
     }
     fault.heal(&context.cluster, agent).with_context(|| format!("failed to heal {fault:?} on {node}"))?;
     let disturbance = Disturbance { node, fault, began, ended: context.now(), awaited: duration.is_none() };
-    lock(&context.failover.disturbances).push(disturbance);
+    context.failover.disturbances.locked().push(disturbance);
     Ok(())
 }
 
@@ -139,13 +139,13 @@ pub async fn settle(worker: &mut Worker, absent: Option<String>) -> bool {
             worker.back_off().await;
             continue;
         }
-        let view = View::latest(&lock(&context.failover.changes));
+        let view = View::latest(&context.failover.changes.locked());
         let mut nodes = (1..=context.cluster.agents + 1).map(|agent| Host::Agent(agent).name());
         settled = period.has_settled()
             && view.outages.keys().eq(&period.absent)
             && nodes.all(|node| view.serving.contains(&node) || period.absent.as_ref() == Some(&node));
     }
-    lock(&context.failover.periods).push(period);
+    context.failover.periods.locked().push(period);
     settled
 }
 
@@ -153,13 +153,13 @@ pub async fn settle(worker: &mut Worker, absent: Option<String>) -> bool {
 #[must_use]
 pub fn render_log(records: &Records) -> String {
     let mut lines: Vec<(u64, String)> = Vec::new();
-    for Disturbance { node, fault, began, ended, .. } in lock(&records.disturbances).iter() {
+    for Disturbance { node, fault, began, ended, .. } in records.disturbances.locked().iter() {
         lines.extend([(*began, format!("inject {fault:?} on {node}")), (*ended, format!("heal {fault:?} on {node}"))]);
     }
-    for (revision, change) in lock(&records.changes).iter() {
+    for (revision, change) in records.changes.locked().iter() {
         lines.push((change.seen, format!("revision {revision}: {:?}", change.state)));
     }
-    for period in lock(&records.periods).iter() {
+    for period in records.periods.locked().iter() {
         let repeats = period.surveys.chunk_by(|first, second| first == second);
         let surveys = repeats.filter_map(|equal| Some(format!("{} surveys: {:?}", equal.len(), equal.first()?)));
         lines.extend(surveys.map(|text| (period.began, text)));

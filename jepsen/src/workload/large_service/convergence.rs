@@ -3,10 +3,11 @@
 
 use super::{Backends, FinalView, HEADLESS_SERVICE, NAMESPACE, POD_NETWORK, backend, record_pods, slices};
 use crate::client::CALL_TIMEOUT;
-use crate::cluster::{Cluster, lock};
+use crate::cluster::Cluster;
 use crate::hosts::Host;
 use crate::workload::{RunContext, Worker, dataplane, dns};
 use anyhow::Context as _;
+use fairlead_proto::lock::MutexExt as _;
 use hickory_proto::op::{Message, MessageType, OpCode, Query};
 use hickory_proto::rr::{Name, RecordType};
 use std::time::{Duration, Instant};
@@ -33,7 +34,7 @@ pub(super) async fn record_final_views(worker: &mut Worker, watcher_names: &[Str
         let agrees = |view: &FinalView| view.found.as_ref().is_ok_and(|found| sorted(found) == sorted(&view.expected));
         let has_converged = views.iter().all(agrees);
         if has_converged || started.elapsed() >= CONVERGENCE_TIMEOUT {
-            lock(&context.large_service).final_views.extend(views);
+            context.large_service.locked().final_views.extend(views);
             return has_converged;
         }
         tokio::time::sleep(POLL_INTERVAL).await;
@@ -53,7 +54,7 @@ async fn collect_views(context: &RunContext, pods: &Backends, watcher_names: &[S
         });
     };
     for name in watcher_names {
-        let found = lock(&context.large_service).watchers.get(name).cloned();
+        let found = context.large_service.locked().watchers.get(name).cloned();
         add(name.clone(), pods, found.context("it has received nothing"));
     }
     let servers: Vec<Host> = cluster.server_hosts().collect();

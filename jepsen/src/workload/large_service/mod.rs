@@ -10,9 +10,10 @@ mod watchers;
 
 use super::{RunContext, Worker};
 use crate::client::Client;
-use crate::cluster::{POD_PORT, lock};
+use crate::cluster::POD_PORT;
 use crate::hosts::Host;
 use crate::random::Random;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::{Condition, Container, Kind, Object, ObjectMeta, Pod, PodSpec, PodStatus};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -207,7 +208,7 @@ async fn record_pods(worker: &mut Worker) -> Option<Backends> {
     let statuses = objects.iter().filter_map(|object| object.as_pod()?.status.as_ref());
     let pods: Backends =
         statuses.map(|status| backend(&status.pod_ip, status.conditions.iter().any(is_ready))).collect();
-    lock(&worker.stage.large_service).pods.insert(revision, pods.clone());
+    worker.stage.large_service.locked().pods.insert(revision, pods.clone());
     Some(pods)
 }
 
@@ -232,12 +233,12 @@ async fn record_endpoints(context: &RunContext, host: Host, as_list: bool) {
         until,
         backends: backends_of(object),
     });
-    lock(&context.large_service).versions.extend(versions);
+    context.large_service.locked().versions.extend(versions);
 }
 
 async fn record_slices(context: Arc<RunContext>, host: Host) {
     if let Ok(slices) = slices::list(&context.cluster, host).await {
-        lock(&context.large_service).slice_lists.push((slices.revision, slices.backends()));
+        context.large_service.locked().slice_lists.push((slices.revision, slices.backends()));
     }
 }
 

@@ -3,10 +3,10 @@
 
 use super::slices::{self, Expired};
 use super::{EndpointsVersion, NAMESPACE, SERVICE, backends_of};
-use crate::cluster::lock;
 use crate::hosts::Host;
 use crate::random::Random;
 use crate::workload::RunContext;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::objects_client::ObjectsClient;
 use fairlead_proto::v1::{EventType, Kind, WatchRequest};
 use std::sync::Arc;
@@ -38,7 +38,7 @@ async fn next_visit(context: &RunContext, random: &mut Random) -> (Host, Duratio
 
 async fn watch_slices(context: Arc<RunContext>, mut random: Random, name: String) {
     let publish = |slices: &slices::Slices| {
-        lock(&context.large_service).watchers.insert(name.clone(), slices.backends());
+        context.large_service.locked().watchers.insert(name.clone(), slices.backends());
     };
     let mut listed = None;
     while !context.is_stopped() {
@@ -60,7 +60,7 @@ async fn watch_endpoints(context: Arc<RunContext>, mut random: Random, name: Str
         let (host, stay) = next_visit(&context, &mut random).await;
         let ended = timeout(stay, read_endpoints(&context, host, &name, &mut current)).await;
         if matches!(ended, Ok(Err(error)) if error.downcast_ref().map(Status::code) == Some(Code::OutOfRange)) {
-            lock(&context.large_service).versions.extend(current.take());
+            context.large_service.locked().versions.extend(current.take());
         }
     }
 }
@@ -88,7 +88,7 @@ async fn read_endpoints(
             let backends = if message.r#type() == EventType::Deleted { Vec::new() } else { backends_of(object) };
             EndpointsVersion { source, from: revision, until: revision, backends }
         });
-        let mut observed = lock(&context.large_service);
+        let mut observed = context.large_service.locked();
         match (version, &mut initial) {
             (Some(version), Some(pending)) => *pending = Some(version),
             (Some(version), None) => {

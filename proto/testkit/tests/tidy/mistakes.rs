@@ -96,7 +96,13 @@ const COVERING_TESTS: &[(usize, &[(&str, &str)])] = &[
         ],
     ),
     (17, &[("server/machine/src/tests/nodes.rs", "expires_only_observed_lease_epoch")]),
-    (18, &[("server/src/controller/lease.rs", "new_leader_gives_every_node_a_full_grace_period")]),
+    (
+        18,
+        &[(
+            "server/src/controller/failure_detector/tests/scenarios.rs",
+            "new_leader_gives_every_node_a_full_grace_period",
+        )],
+    ),
     (19, &[("server/src/api/watch/stream.rs", "delivers_each_event_once_from_any_start_revision")]),
     (20, &[("server/src/api/watch/stream.rs", "snapshot_without_missed_events_ends_watch")]),
     (

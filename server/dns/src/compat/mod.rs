@@ -1,4 +1,4 @@
-//! Names of release 0.1.0 that have changed since, kept for programs written against it.
+//! Names of earlier releases that have changed since, kept for programs written against them.
 #![allow(missing_docs, clippy::all)]
 
 pub mod message;

@@ -5,6 +5,7 @@
 
 use super::question::Question;
 use super::wire::{self, Response};
+use fairlead_proto::lock::MutexExt as _;
 use futures::{Stream, StreamExt as _};
 use hickory_net::{BufDnsStreamHandle, DnsStreamHandle as _, NetError};
 use hickory_proto::op::SerialMessage;
@@ -12,7 +13,7 @@ use socket2::{Domain, Socket, Type};
 use std::collections::HashMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
@@ -100,13 +101,13 @@ impl Connection {
 
     /// Returns the number of its queries, or `None` if it has ended.
     pub fn load(&self) -> Option<usize> {
-        let state = self.table.lock();
+        let state = self.table.0.locked();
         state.closed.is_none().then_some(state.pending.len())
     }
 
     /// Reserves a random ID for `question`.
     pub fn start(self: Arc<Self>, question: &Question) -> Result<Query, Closed> {
-        let mut state = self.table.lock();
+        let mut state = self.table.0.locked();
         if let Some(closed) = &state.closed {
             return Err(closed.clone());
         }
@@ -147,32 +148,28 @@ impl Query {
     pub async fn response(&mut self) -> Result<Received, Closed> {
         (&mut self.response)
             .await
-            .map_err(|_| self.connection.table.lock().closed.clone().unwrap_or(Closed::Unanswered))
+            .map_err(|_| self.connection.table.0.locked().closed.clone().unwrap_or(Closed::Unanswered))
     }
 }
 
 impl Drop for Query {
     fn drop(&mut self) {
-        self.connection.table.lock().pending.remove(&self.id);
+        self.connection.table.0.locked().pending.remove(&self.id);
     }
 }
 
 impl Table {
-    fn lock(&self) -> MutexGuard<'_, TableState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Passes a message to the query that it answers. Returns whether there is one.
     fn deliver(&self, bytes: &[u8]) -> bool {
         let Some(id) = bytes.first_chunk().copied().map(u16::from_be_bytes) else { return false };
-        let mut state = self.lock();
+        let mut state = self.0.locked();
         let Some(slot) = state.pending.get_mut(&id) else { return false };
         let response = slot.as_ref().and_then(|(question, _)| wire::decode_response(id, question, bytes));
         response.and_then(|response| slot.take()?.1.send((response, wire::may_have_edns(bytes))).ok()).is_some()
     }
 
     fn close(&self, reason: Closed) {
-        let mut state = self.lock();
+        let mut state = self.0.locked();
         state.closed.get_or_insert(reason);
         state.pending.values_mut().for_each(|slot| *slot = None);
     }

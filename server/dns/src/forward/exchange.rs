@@ -6,6 +6,7 @@ use super::question::{Question, Resolved};
 use super::wire::Response;
 use crate::host_resolvers::Transport;
 use crate::host_resolvers::resolv_conf::DNS_PORT;
+use fairlead_proto::lock::MutexExt as _;
 use hickory_net::runtime::TokioRuntimeProvider;
 use hickory_net::tcp::TcpClientStream;
 use hickory_net::tls::tls_client_connect;
@@ -14,7 +15,7 @@ use hickory_proto::rr::Record;
 use rustls::pki_types::ServerName;
 use rustls::{ClientConfig, RootCertStore};
 use std::net::SocketAddr;
-use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, LazyLock, Mutex, Weak};
 use std::time::{Duration, Instant};
 
 /// The port of DNS over TLS (RFC 7858).
@@ -69,10 +70,6 @@ impl Exchange {
         Self { address, transport, limits, sockets: Mutex::default() }
     }
 
-    fn sockets(&self) -> MutexGuard<'_, Sockets> {
-        self.sockets.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Asks until the upstream responds. The caller sets the timeout. The error says why it cannot be reached.
     pub async fn ask(&self, question: &Question, use_edns: bool) -> Result<Response, String> {
         let result = match self.transport {
@@ -123,13 +120,13 @@ impl Exchange {
 
     fn uses_tls(&self) -> bool {
         matches!(self.transport, Transport::Tls { .. })
-            && self.sockets().tls_failed_at.is_none_or(|failed_at| failed_at.elapsed() >= OPTIONAL_TLS_PAUSE)
+            && self.sockets.locked().tls_failed_at.is_none_or(|failed_at| failed_at.elapsed() >= OPTIONAL_TLS_PAUSE)
     }
 
     async fn over_optional_tls(&self, question: &Question, use_edns: bool) -> Result<Response, Closed> {
         if self.uses_tls() {
             match self.over_stream(question, use_edns, true).await {
-                Err(Closed::Unreachable(_)) => self.sockets().tls_failed_at = Some(Instant::now()),
+                Err(Closed::Unreachable(_)) => self.sockets.locked().tls_failed_at = Some(Instant::now()),
                 result => return result,
             }
         }
@@ -141,7 +138,8 @@ impl Exchange {
         let mut query = connection.start(question)?;
         // Some firewalls drop EDNS, which the C library does not use by default, so the second copy differs in that.
         let may_be_plain = use_edns && !question.dnssec_ok;
-        let starts_plain = may_be_plain && self.sockets().edns_failed_at.is_some_and(|at| at.elapsed() < EDNS_PAUSE);
+        let starts_plain =
+            may_be_plain && self.sockets.locked().edns_failed_at.is_some_and(|at| at.elapsed() < EDNS_PAUSE);
         let mut interval = self.limits.retransmit_interval.min(self.limits.timeout / 4);
         for copy in 0..UDP_COPIES {
             query.send(question, use_edns && starts_plain == (may_be_plain && copy == 1));
@@ -150,7 +148,7 @@ impl Exchange {
                     && copy > 0
                     && let Ok((_, has_edns)) = &result
                 {
-                    self.sockets().edns_failed_at = (!has_edns).then(Instant::now);
+                    self.sockets.locked().edns_failed_at = (!has_edns).then(Instant::now);
                 }
                 return Ok(result?.0);
             }
@@ -160,7 +158,7 @@ impl Exchange {
     }
 
     fn udp_socket(&self) -> std::io::Result<Arc<Connection>> {
-        let mut sockets = self.sockets();
+        let mut sockets = self.sockets.locked();
         let Sockets { udp, newest, .. } = &mut *sockets;
         if udp.last().is_some_and(|last| last.strong_count() == 0) {
             *newest = None;
@@ -205,7 +203,7 @@ impl Exchange {
 
     /// Returns an idle connection, a new one, or at the `limit` the least busy one.
     fn stream(&self, is_tls: bool, limit: usize) -> Result<Arc<Connection>, Closed> {
-        let mut sockets = self.sockets();
+        let mut sockets = self.sockets.locked();
         let streams = if is_tls { &mut sockets.tls } else { &mut sockets.tcp };
         streams.retain(|stream| stream.load().is_some());
         let least_busy = streams.iter().min_by_key(|stream| stream.load());

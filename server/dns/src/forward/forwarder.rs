@@ -9,6 +9,8 @@ use super::name_server::{NameServer, is_probe_name};
 use super::question::{ForwardError, Key, KeyMap, Outcome, Question, Resolved, Segment};
 use super::routes::Routes;
 use crate::host_resolvers::{Policy, PolicyReader};
+use fairlead_proto::lock::MutexExt as _;
+use fairlead_proto::lock::ignore_poison;
 use futures::FutureExt as _;
 use futures::future::{BoxFuture, FusedFuture as _, OptionFuture, Shared};
 use hickory_proto::op::ResponseCode;
@@ -16,7 +18,7 @@ use hickory_proto::rr::{Name, RecordType};
 use metrics::Counter;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
+use std::sync::{Arc, Mutex, RwLock};
 use std::time::{Duration, Instant};
 use tokio::sync::Semaphore;
 
@@ -177,7 +179,7 @@ impl Forwarder {
     /// Resolves `question` within its zone.
     async fn lookup(self: &Arc<Self>, question: Key) -> Outcome {
         let (_permit, outcome) = {
-            let mut lookups = self.lookups();
+            let mut lookups = self.lookups.locked();
             let cached = lookups.cache.get(&question, Instant::now());
             if let Some(outcome) =
                 cached.filter(|outcome| !cache::is_failure(outcome) || !self.has_recovered(&mut lookups))
@@ -222,7 +224,7 @@ impl Forwarder {
 
     async fn ask_and_store(self: Arc<Self>, routes: Arc<Routes>, question: Key) -> Outcome {
         let (outcome, is_substitute) = failover::ask(&routes, &question).await;
-        let mut lookups = self.lookups();
+        let mut lookups = self.lookups.locked();
         lookups.in_flight.remove(&question);
         if Arc::ptr_eq(&routes, &self.routes()) && !is_probe_name(&question.name) {
             lookups.cache.insert(&question, &outcome, is_substitute, Instant::now());
@@ -294,7 +296,7 @@ impl Forwarder {
         let routes = current.updated(&self.config.upstreams, &host_resolvers, policy, self.limits);
         if routes.has_same_servers(&current) {
             if routes.policy != current.policy {
-                *self.routes.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(routes);
+                *ignore_poison(self.routes.write()) = Arc::new(routes);
             }
             return;
         }
@@ -302,9 +304,9 @@ impl Forwarder {
             routes.servers.iter().map(|server| format!("{}={}", server.zone, server.address)).collect();
         tracing::info!(upstreams = %upstreams.join(","), "using DNS upstreams");
         self.enabled.store(!routes.servers.is_empty(), Ordering::Relaxed);
-        *self.routes.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(routes);
+        *ignore_poison(self.routes.write()) = Arc::new(routes);
         // Other resolvers, such as those of a VPN, can have other answers.
-        self.lookups().cache.clear();
+        self.lookups.locked().cache.clear();
     }
 
     fn update_gauges(&self) {
@@ -313,16 +315,12 @@ impl Forwarder {
             let count = routes.servers.iter().filter(|server| server.status() == status).count();
             metrics::gauge!("fairlead_dns_forward_upstreams", "state" => label).set(count as f64);
         }
-        let lookups = self.lookups();
+        let lookups = self.lookups.locked();
         metrics::gauge!("fairlead_dns_cache_entries").set(lookups.cache.entry_count() as f64);
         metrics::gauge!("fairlead_dns_cache_bytes").set(lookups.cache.bytes() as f64);
     }
 
     pub(super) fn routes(&self) -> Arc<Routes> {
-        Arc::clone(&self.routes.read().unwrap_or_else(PoisonError::into_inner))
-    }
-
-    fn lookups(&self) -> MutexGuard<'_, Lookups> {
-        self.lookups.lock().unwrap_or_else(PoisonError::into_inner)
+        ignore_poison(self.routes.read()).clone()
     }
 }

@@ -6,12 +6,13 @@ use super::limits::Limits;
 use super::order::Liveness;
 use super::question::{Question, Resolved};
 use crate::host_resolvers::Transport;
+use fairlead_proto::lock::MutexExt as _;
 use futures::FutureExt as _;
 use futures::future::select_ok;
 use hickory_proto::rr::{Name, RecordType};
 use metrics::Counter;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
@@ -55,41 +56,33 @@ impl NameServer {
         Arc::new(Self { zone, address, transport, limits, exchange, health, last_answered, loop_found, answered })
     }
 
-    fn last_answered(&self) -> MutexGuard<'_, Option<(Question, Duration)>> {
-        self.last_answered.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn health(&self) -> MutexGuard<'_, Health> {
-        self.health.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub fn status(&self) -> Status {
-        self.health().status()
+        self.health.locked().status()
     }
 
     pub fn liveness(&self, sent: Instant) -> Liveness {
-        self.health().liveness(sent)
+        self.health.locked().liveness(sent)
     }
 
     pub fn recoveries(&self) -> u64 {
-        self.health().recoveries()
+        self.health.locked().recoveries()
     }
 
     pub fn is_in_use(&self) -> bool {
-        self.health().is_in_use(Instant::now(), &self.limits)
+        self.health.locked().is_in_use(Instant::now(), &self.limits)
     }
 
     pub fn was_needed(&self) -> bool {
-        self.health().was_needed()
+        self.health.locked().was_needed()
     }
 
     pub fn has_answered(&self) -> bool {
-        self.last_answered().is_some()
+        self.last_answered.locked().is_some()
     }
 
     /// Records that a client's query needs this upstream, which starts its background tests.
     pub fn record_need(self: &Arc<Self>) {
-        self.health().record_need(Instant::now());
+        self.health.locked().record_need(Instant::now());
         self.start_due_tests();
     }
 
@@ -118,34 +111,34 @@ impl NameServer {
         let result = match tokio::time::timeout(self.limits.suspicion_delay, &mut asking).await {
             Ok(result) => result,
             Err(_) => {
-                self.health().record_delay(request.sent);
+                self.health.locked().record_delay(request.sent);
                 self.start_due_tests();
                 asking.await
             }
         };
         let response = result.map_err(|error| {
             tracing::debug!(upstream = %self.address, error, "cannot query DNS upstream");
-            self.health().record_silence(request.sent);
+            self.health.locked().record_silence(request.sent);
             Failure::Unreachable
         })?;
         self.record_response();
         let resolved = self.exchange.complete(question, response).await;
         request.is_answered = Some(resolved.is_some());
         if resolved.is_some() && !is_probe_name(&question.name) {
-            *self.last_answered() = Some((question.clone(), request.sent.elapsed()));
+            *self.last_answered.locked() = Some((question.clone(), request.sent.elapsed()));
         }
         resolved.ok_or(Failure::Rejected)
     }
 
     fn record_response(&self) {
-        if self.health().record_response(Instant::now()) {
+        if self.health.locked().record_response(Instant::now()) {
             tracing::info!(upstream = %self.address, zone = %self.zone, "DNS upstream responds again");
         }
     }
 
     /// Returns true, and marks the upstream as looping, if `name` is that of its latest probe.
     pub fn recognize_probe(&self, name: &Name) -> bool {
-        let mut health = self.health();
+        let mut health = self.health.locked();
         if !health.is_probe(name) {
             return false;
         }
@@ -167,10 +160,10 @@ impl NameServer {
     /// Starts a health check and a loop probe in the background, each if it is due.
     pub fn start_due_tests(self: &Arc<Self>) {
         let now = Instant::now();
-        if self.health().start_check(now, &self.limits) {
+        if self.health.locked().start_check(now, &self.limits) {
             tokio::spawn(Arc::clone(self).check());
         }
-        let probe_name = self.health().start_probe(now, &self.limits, || self.new_probe_name());
+        let probe_name = self.health.locked().start_probe(now, &self.limits, || self.new_probe_name());
         if let Some(name) = probe_name {
             tokio::spawn(Arc::clone(self).probe(name));
         }
@@ -186,7 +179,7 @@ impl NameServer {
         if responded {
             self.record_response();
         }
-        if self.health().finish_check(responded) {
+        if self.health.locked().finish_check(responded) {
             tracing::warn!(upstream = %self.address, zone = %self.zone, "DNS upstream does not respond");
         }
     }
@@ -195,13 +188,13 @@ impl NameServer {
         let responded = self.responds_to_any(&[Question::plain(name, RecordType::TXT)]).await;
         // An upstream that asks several servers at once can respond before its copy of the probe arrives here.
         tokio::time::sleep(self.limits.check_interval).await;
-        if self.health().finish_probe(responded) {
+        if self.health.locked().finish_probe(responded) {
             tracing::info!(upstream = %self.address, zone = %self.zone, "DNS forwarding loop has ended");
         }
     }
 
     fn test_questions(&self) -> Vec<Question> {
-        let last = self.last_answered().clone().map(|(question, _)| question);
+        let last = self.last_answered.locked().clone().map(|(question, _)| question);
         last.into_iter().chain([Question::plain(self.zone.clone(), RecordType::NS)]).collect()
     }
 
@@ -213,7 +206,7 @@ impl NameServer {
     /// Tests whether it resolves a new name in one of `domains`, or beside the last name that it answered. No cache has
     /// such a name, so an upstream that has lost its own uplink fails. The error says why.
     pub async fn test(&self, domains: Vec<Name>, time_limit: Duration) -> Result<(), String> {
-        let last = self.last_answered().as_ref().map(|(question, _)| question.name.base_name());
+        let last = self.last_answered.locked().as_ref().map(|(question, _)| question.name.base_name());
         let label = format!("fairlead-{:016x}", rand::random::<u64>());
         let domains = last.filter(|parent| !parent.is_root()).into_iter().chain(domains);
         let names = domains.filter_map(|domain| domain.prepend_label(label.as_str()).ok());
@@ -230,7 +223,7 @@ impl NameServer {
         if let Ok(result) = tokio::time::timeout(time_limit, answers).await {
             return result.map(drop);
         }
-        let is_slow = self.last_answered().as_ref().is_some_and(|(_, took)| *took > time_limit);
+        let is_slow = self.last_answered.locked().as_ref().is_some_and(|(_, took)| *took > time_limit);
         let is_only_slow = is_slow && self.status() == Status::Up;
         is_only_slow.then_some(()).ok_or_else(|| format!("no answer within {:.1} s", time_limit.as_secs_f64()))
     }
@@ -257,7 +250,7 @@ impl Drop for Request<'_> {
         }
         // This has no effect if the upstream has responded to this query or to a later one.
         if self.sent.elapsed() >= self.server.limits.failover_delay {
-            self.server.health().record_silence(self.sent);
+            self.server.health.locked().record_silence(self.sent);
         }
     }
 }

@@ -1,17 +1,13 @@
 //! Requests and replies in wire format, for a client that is not trusted.
 
 use super::*;
-use crate::compat::message::{View, receive, reply};
+use crate::config::Role;
+use crate::exchange::{Barrier, Exchange};
 use crate::fixtures;
-use crate::zone::Zone;
 use hickory_proto::op::Query as WireQuery;
 use hickory_proto::rr::{Name, RData};
 use proptest::prelude::*;
 use std::net::Ipv4Addr;
-
-fn zone() -> Zone {
-    Zone::new("cluster.local", 5).unwrap()
-}
 
 fn origin(protocol: Protocol) -> Origin {
     Origin { client: "192.0.2.7:4242".parse().unwrap(), protocol, server: None }
@@ -33,17 +29,17 @@ fn add_edns(mut message: Message, payload: u16) -> Message {
     message
 }
 
-fn exchange_bytes(bytes: Vec<u8>, view: View<'_>, protocol: Protocol) -> Option<Vec<u8>> {
-    match receive(&zone(), bytes, origin(protocol)) {
-        Received::Ignore => None,
-        Received::Reply(bytes) => Some(bytes),
-        Received::Question(question) => Some(reply(&question, view).0),
-    }
+fn server(data: crate::ZoneData) -> Exchange {
+    Exchange::new(Role::Server, data)
+}
+
+fn exchange_bytes(bytes: Vec<u8>, server: &Exchange, protocol: Protocol) -> Option<Vec<u8>> {
+    server.reply(bytes, origin(protocol), Barrier::Confirmed)
 }
 
 #[track_caller]
-fn exchange(message: &Message, view: View<'_>, protocol: Protocol) -> (Message, usize) {
-    let bytes = exchange_bytes(message.to_vec().unwrap(), view, protocol).unwrap();
+fn exchange(message: &Message, server: &Exchange, protocol: Protocol) -> (Message, usize) {
+    let bytes = exchange_bytes(message.to_vec().unwrap(), server, protocol).unwrap();
     (Message::from_vec(&bytes).unwrap(), bytes.len())
 }
 
@@ -73,7 +69,7 @@ fn forwarded_records_take_no_more_room_than_at_the_upstream() {
 #[test]
 fn reply_echoes_question_and_is_authoritative() {
     let query = request("Web.SHOP.svc.Cluster.local.", RecordType::A);
-    let (reply, _) = exchange(&query, View::Fresh(&fixtures::state()), Protocol::Udp);
+    let (reply, _) = exchange(&query, &server(fixtures::state()), Protocol::Udp);
     assert_eq!(reply.metadata.id, 4711);
     assert_eq!(reply.metadata.message_type, MessageType::Response);
     assert!(reply.metadata.authoritative && reply.metadata.recursion_desired);
@@ -85,8 +81,8 @@ fn reply_echoes_question_and_is_authoritative() {
 
 #[test]
 fn rejects_foreign_and_unsupported_queries() {
-    let state = fixtures::state();
-    let code = |message: &Message| exchange(message, View::Fresh(&state), Protocol::Udp).0.metadata.response_code;
+    let responder = server(fixtures::state());
+    let code = |message: &Message| exchange(message, &responder, Protocol::Udp).0.metadata.response_code;
     assert_eq!(code(&request("example.com.", RecordType::A)), ResponseCode::Refused);
     let mut chaos = request("web.shop.svc.cluster.local.", RecordType::TXT);
     chaos.queries[0].set_query_class(DNSClass::CH);
@@ -108,52 +104,45 @@ fn rejects_foreign_and_unsupported_queries() {
 
 #[test]
 fn ignores_non_requests_and_rejects_bad_counts() {
-    let state = fixtures::state();
+    let responder = server(fixtures::state());
     let mut response = request("web.shop.svc.cluster.local.", RecordType::A);
     response.metadata.message_type = MessageType::Response;
     for bytes in [vec![], vec![0; 11], response.to_vec().unwrap()] {
-        assert_eq!(exchange_bytes(bytes, View::Fresh(&state), Protocol::Udp), None);
+        assert_eq!(exchange_bytes(bytes, &responder, Protocol::Udp), None);
     }
     // One header claims 65535 questions; the other claims records that are missing.
     for counts in [[0xff, 0xff, 0, 0, 0, 0, 0, 0], [0, 1, 0xff, 0xff, 0, 0, 0xff, 0xff]] {
         let bytes = [&[0x12, 0x34, 1, 0][..], &counts].concat();
-        let reply = exchange_bytes(bytes, View::Fresh(&state), Protocol::Udp).unwrap();
+        let reply = exchange_bytes(bytes, &responder, Protocol::Udp).unwrap();
         assert_eq!((reply.len(), reply[0], reply[1], reply[3] & 0xf), (12, 0x12, 0x34, 1));
     }
 }
 
 #[test]
 fn truncates_reply_to_size_limit() {
-    let state = fixtures::state_with_endpoints(300);
-    let view = View::Fresh(&state);
+    let responder = server(fixtures::state_with_endpoints(300));
     let query = request("many.shop.svc.cluster.local.", RecordType::A);
-    let (plain, size) = exchange(&query, view, Protocol::Udp);
+    let (plain, size) = exchange(&query, &responder, Protocol::Udp);
     assert!(plain.metadata.truncation && size <= 512 && plain.answers.len() >= 25, "{size} {}", plain.answers.len());
     for (payload, limit) in [(0, 512), (512, 512), (1000, 1000), (1232, 1232), (65535, 1232)] {
-        let (reply, size) = exchange(&add_edns(query.clone(), payload), view, Protocol::Udp);
+        let (reply, size) = exchange(&add_edns(query.clone(), payload), &responder, Protocol::Udp);
         assert!(reply.metadata.truncation && size <= limit && size > limit - 32, "{payload}: {size}");
         assert!(reply.edns.as_ref().unwrap().flags().dnssec_ok);
         assert_eq!(reply.edns.unwrap().max_payload(), MAX_UDP_BYTES);
     }
-    let (complete, _) = exchange(&add_edns(query, 1232), view, Protocol::Tcp);
+    let (complete, _) = exchange(&add_edns(query, 1232), &responder, Protocol::Tcp);
     assert!(!complete.metadata.truncation);
     assert_eq!(complete.answers.len(), 300);
     // Glue that does not fit is omitted without setting TC.
-    let few = fixtures::state_with_endpoints(4);
-    let (srv, size) = exchange(
-        &request("_http._tcp.many.shop.svc.cluster.local.", RecordType::SRV),
-        View::Fresh(&few),
-        Protocol::Udp,
-    );
+    let few = server(fixtures::state_with_endpoints(4));
+    let (srv, size) =
+        exchange(&request("_http._tcp.many.shop.svc.cluster.local.", RecordType::SRV), &few, Protocol::Udp);
     assert_eq!((srv.answers.len(), srv.metadata.truncation), (4, false));
     assert!(size <= 512);
     // More records than fit in a TCP message.
-    let huge = fixtures::state_with_endpoints(6000);
-    let (reply, size) = exchange(
-        &request("_http._tcp.many.shop.svc.cluster.local.", RecordType::SRV),
-        View::Fresh(&huge),
-        Protocol::Tcp,
-    );
+    let huge = server(fixtures::state_with_endpoints(6000));
+    let (reply, size) =
+        exchange(&request("_http._tcp.many.shop.svc.cluster.local.", RecordType::SRV), &huge, Protocol::Tcp);
     assert!(
         reply.metadata.truncation && size <= usize::from(u16::MAX) && reply.answers.len() > 600,
         "{size} {}",
@@ -163,36 +152,38 @@ fn truncates_reply_to_size_limit() {
 
 #[test]
 fn stale_or_missing_state_sets_extended_error() {
-    let (state, uninitialized) = (fixtures::state(), fixtures::uninitialized());
-    let web = || add_edns(request("web.shop.svc.cluster.local.", RecordType::A), 1232);
-    let none = || add_edns(request("none.shop.svc.cluster.local.", RecordType::A), 1232);
+    let (agent, server) = (Exchange::new(Role::Agent, fixtures::state()), server(fixtures::state()));
+    let uninitialized = Exchange::new(Role::Server, fixtures::uninitialized());
+    let exchange = |responder: &Exchange, query: &Message, barrier| {
+        Message::from_vec(&responder.reply(query.to_vec().unwrap(), origin(Protocol::Udp), barrier).unwrap()).unwrap()
+    };
+    let (web, none) = ("web.shop.svc.cluster.local.", "none.shop.svc.cluster.local.");
     let table = [
-        (web(), View::Stale(&state), ResponseCode::NoError, Some(3)),
-        (none(), View::Stale(&state), ResponseCode::NXDomain, Some(19)),
-        (none(), View::Fresh(&state), ResponseCode::NXDomain, None),
-        (none(), View::Fresh(&uninitialized), ResponseCode::ServFail, Some(14)),
-        (none(), View::Stale(&uninitialized), ResponseCode::ServFail, Some(14)),
-        (web(), View::Nothing(UnavailableReason::NoQuorum), ResponseCode::ServFail, Some(22)),
-        (web(), View::Nothing(UnavailableReason::Overload), ResponseCode::ServFail, None),
+        (web, &server, Barrier::Stale, ResponseCode::NoError, Some(3)),
+        (none, &agent, Barrier::Stale, ResponseCode::NXDomain, Some(19)),
+        (none, &server, Barrier::Stale, ResponseCode::ServFail, Some(22)),
+        (none, &server, Barrier::Confirmed, ResponseCode::NXDomain, None),
+        (none, &uninitialized, Barrier::Confirmed, ResponseCode::ServFail, Some(14)),
+        (none, &uninitialized, Barrier::Stale, ResponseCode::ServFail, Some(14)),
+        (web, &server, Barrier::TooStale, ResponseCode::ServFail, Some(22)),
+        (web, &server, Barrier::Overloaded, ResponseCode::ServFail, None),
     ];
-    for (query, view, code, extended_code) in table {
-        let (reply, _) = exchange(&query, view, Protocol::Udp);
-        assert_eq!((reply.metadata.response_code, extended_error(&reply)), (code, extended_code), "{view:?}");
-        let stale = matches!(view, View::Stale(_));
-        let records = reply.answers.iter().chain(&reply.authorities);
-        assert!(records.into_iter().all(|record| (record.ttl == 0) == stale));
+    for (name, responder, barrier, code, extended_code) in table {
+        let reply = exchange(responder, &add_edns(request(name, RecordType::A), 1232), barrier);
+        assert_eq!((reply.metadata.response_code, extended_error(&reply)), (code, extended_code), "{name} {barrier:?}");
+        let mut records = reply.answers.iter().chain(&reply.authorities);
+        assert!(records.all(|record| (record.ttl == 0) == (barrier == Barrier::Stale)));
     }
     // A client without EDNS gets the same answer, without the extended error.
-    let (reply, _) =
-        exchange(&request("web.shop.svc.cluster.local.", RecordType::A), View::Stale(&state), Protocol::Udp);
+    let reply = exchange(&server, &request(web, RecordType::A), Barrier::Stale);
     assert_eq!((reply.answers[0].ttl, reply.edns), (0, None));
 }
 
 proptest! {
     #[test]
     fn arbitrary_bytes_get_valid_reply_or_none(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
-        let state = fixtures::state();
-        if let Some(reply) = exchange_bytes(bytes.clone(), View::Fresh(&state), Protocol::Udp) {
+        let responder = server(fixtures::state());
+        if let Some(reply) = exchange_bytes(bytes.clone(), &responder, Protocol::Udp) {
             prop_assert_eq!(&reply[..2], &bytes[..2]);
             prop_assert!(reply[2] & 0x80 != 0 && reply.len() <= usize::from(MAX_UDP_BYTES));
         }
@@ -215,10 +206,10 @@ proptest! {
         if !full_length {
             bytes.truncate(cut.index(bytes.len()));
         }
-        let state = fixtures::state();
+        let responder = server(fixtures::state());
         for protocol in [Protocol::Udp, Protocol::Tcp] {
-            for view in [View::Fresh(&state), View::Stale(&state), View::Nothing(UnavailableReason::NoQuorum)] {
-                if let Some(reply) = exchange_bytes(bytes.clone(), view, protocol) {
+            for barrier in [Barrier::Confirmed, Barrier::Stale, Barrier::TooStale] {
+                if let Some(reply) = responder.reply(bytes.clone(), origin(protocol), barrier) {
                     prop_assert_eq!(&reply[..2], &bytes[..2]);
                 }
             }

@@ -78,7 +78,7 @@ pub(crate) fn prepare_update(state: &State, service: &mut Service, old: &Service
     if state.machine_version() < FAILOVER_VERSION {
         return;
     }
-    let is_load_balancer = service.spec.as_ref().is_some_and(|spec| spec.r#type == "LoadBalancer");
+    let is_load_balancer = service.spec.as_ref().is_some_and(|spec| spec.is_load_balancer());
     service.assignments.clear();
     if is_load_balancer {
         set_assignments(service, old.assignments.clone());

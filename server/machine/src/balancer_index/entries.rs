@@ -183,7 +183,7 @@ pub(crate) fn is_blocked(assignment: &AddressAssignment) -> bool {
 
 /// Returns true if pools serve the Service. They leave alone a Service to which a client gave an address first.
 pub(crate) fn uses_pools(service: &Service) -> bool {
-    service.spec.as_ref().is_some_and(|spec| spec.r#type == "LoadBalancer")
+    service.spec.as_ref().is_some_and(|spec| spec.is_load_balancer())
         && service.metadata.as_ref().is_some_and(|metadata| !metadata.labels.contains_key(PROXY_NAME_LABEL))
         && (!service.assignments.is_empty() || client_ingress(service).next().is_none())
 }
@@ -213,7 +213,7 @@ pub(crate) fn class_of(service: &Service) -> &str {
 }
 
 pub(crate) fn is_local(service: &Service) -> bool {
-    service.spec.as_ref().is_some_and(|spec| spec.external_traffic_policy == "Local")
+    service.spec.as_ref().is_some_and(|spec| spec.is_external_traffic_local())
 }
 
 pub(crate) fn sharing_group(service: &Service) -> Option<SharingGroup> {

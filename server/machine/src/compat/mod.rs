@@ -1,4 +1,4 @@
-//! Paths and names of release 0.1.0 that have changed since, kept for programs written against it.
+//! Paths and names of earlier releases that have changed since, kept for programs written against them.
 //!
 //! The modules below mirror the released module tree, and the real modules re-export them as hidden items. Do not use
 //! them in this workspace. `jepsen/tests/released_api` checks that nothing is missing.
@@ -29,4 +29,8 @@ pub mod slices {
 
 pub mod version {
     pub use crate::version::{common_version as common, required_version as needed};
+}
+
+pub fn is_headless(spec: &fairlead_proto::v1::ServiceSpec) -> bool {
+    spec.is_headless()
 }

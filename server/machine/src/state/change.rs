@@ -380,7 +380,7 @@ fn has_same_service_spec(old: Option<&ObjectRef>, new: Option<&ObjectRef>) -> bo
 
 /// Returns the ClusterIPs that a Service holds. Headless and ExternalName Services hold none.
 pub(crate) fn cluster_addresses(service: &Service) -> Vec<IpAddr> {
-    let Some(spec) = service.spec.as_ref().filter(|spec| spec.r#type != "ExternalName") else {
+    let Some(spec) = service.spec.as_ref().filter(|spec| !spec.is_external_name()) else {
         return Vec::new();
     };
     let address_strings = spec.cluster_ips.iter().chain(spec.cluster_ips.is_empty().then_some(&spec.cluster_ip));

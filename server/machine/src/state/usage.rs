@@ -19,7 +19,7 @@ impl ObjectUsage {
         };
         let itself = Some((Counted::Objects(object.object_kind()), 1));
         if let Some(spec) = object.as_service().and_then(|service| service.spec.as_ref()) {
-            let balancer = (spec.r#type == "LoadBalancer").then_some((Counted::LoadBalancers, 1));
+            let balancer = (spec.is_load_balancer()).then_some((Counted::LoadBalancers, 1));
             return Self([itself, balancer, node_ports(spec)]);
         }
         let unfinished = object.as_pod().filter(|pod| !derive::is_finished(pod));

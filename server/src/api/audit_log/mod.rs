@@ -15,11 +15,12 @@ pub(crate) use layer::AuditLayer;
 use crate::pki::Identity;
 use crate::runtime::alarms::Alarms;
 use crate::runtime::time::{now_ms, rfc3339};
+use fairlead_proto::lock::MutexExt as _;
 use line::OptionalFields;
 use rate_limit::{Category, Omitted, RateLimit};
 use std::io;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
@@ -105,7 +106,9 @@ impl Audit {
             None | Some(Code::Unknown) if !dry_run => None,
             _ => Some(Category::Other),
         };
-        if category.is_none_or(|category| self.rate_limit().admit(identity, category, text.len() as u64, now / 1_000)) {
+        if category
+            .is_none_or(|category| self.rate_limit.locked().admit(identity, category, text.len() as u64, now / 1_000))
+        {
             self.writer.append(text);
         }
     }
@@ -124,7 +127,7 @@ impl Audit {
 
     fn write_omitted(&self) {
         let now = now_ms();
-        let Omitted { total, by_caller } = self.rate_limit().take_omitted(now / 1_000);
+        let Omitted { total, by_caller } = self.rate_limit.locked().take_omitted(now / 1_000);
         if total == 0 {
             return;
         }
@@ -132,10 +135,6 @@ impl Audit {
         let message = format!("left out {total} rejected requests or dry runs: {}", counts.join(", "));
         let record = Record { time: rfc3339(now), outcome: "Omitted", message: &message, ..Record::default() };
         self.writer.append(line::format(&record, OptionalFields { dry_run: false, omitted: Some(total) }));
-    }
-
-    fn rate_limit(&self) -> MutexGuard<'_, RateLimit> {
-        self.rate_limit.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

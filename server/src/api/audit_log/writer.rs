@@ -2,6 +2,7 @@
 
 use crate::runtime::alarms::Alarms;
 use crate::runtime::blocking::InFlight;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::simulation;
 use std::fs::{File, OpenOptions};
 use std::io::{self, Write as _};
@@ -9,7 +10,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{self, SyncSender};
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -110,20 +111,20 @@ impl LogWriter {
 
 impl Log {
     fn write(&self, text: &str, lines: u64) {
-        let append = || self.file.lock().unwrap_or_else(PoisonError::into_inner).append(&self.path, text);
+        let append = || self.file.locked().append(&self.path, text);
         let error = self.calls.track(append).err().map(|error| error.to_string());
         if let Some(error) = &error {
             metrics::counter!("fairlead_api_audit_errors_total").increment(lines);
             tracing::error!(%error, path = %self.path.display(), "failed to write the audit log");
         }
-        *self.error.lock().unwrap_or_else(PoisonError::into_inner) = error;
+        *self.error.locked() = error;
         self.update_alarm();
     }
 
     /// Raises the `audit` alarm while writes fail or hang, and clears it otherwise.
     pub(super) fn update_alarm(&self) {
         let Some((member, alarms)) = self.alarms.get() else { return };
-        let error = self.error.lock().unwrap_or_else(PoisonError::into_inner);
+        let error = self.error.locked();
         let stall = (self.calls.longest() >= STALL_TIMEOUT).then_some("the disk does not respond");
         let message = stall.or(error.as_deref()).map(|error| {
             let path = self.path.display();

@@ -122,7 +122,7 @@ impl Warnings {
         let status = service.status.as_ref().and_then(|status| status.load_balancer.as_ref());
         let ingress = status.map_or(&[][..], |status| status.ingress.as_slice());
         self.canonical("status.loadBalancer.ingress", ingress.iter().map(|entry| &entry.ip));
-        if !ingress.is_empty() && spec.r#type != "LoadBalancer" {
+        if !ingress.is_empty() && !spec.is_load_balancer() {
             self.rejected("status.loadBalancer.ingress", "set although spec.type is not \"LoadBalancer\"");
         }
         // With an address from a pool, another warning says that this field was ignored.
@@ -165,10 +165,10 @@ impl Warnings {
             self.rejected("spec.clusterIPs", "set without spec.clusterIP");
         }
         let keeps_both = live.is_some_and(|live| live.ip_families.len() == 2) && written.ip_families.len() == 2;
-        if keeps_both && requested.ip_families.len() == 1 && written.cluster_ip == "None" {
+        if keeps_both && requested.ip_families.len() == 1 && written.is_headless() {
             self.rejected("spec.ipFamilyPolicy", "is not SingleStack, so the omitted IP family is kept");
         }
-        if written.r#type == "ExternalName" {
+        if written.is_external_name() {
             let had: BTreeSet<i32> = live.iter().flat_map(|live| &live.ports).map(|port| port.node_port).collect();
             if let Some(index) =
                 requested.ports.iter().position(|port| port.node_port != 0 && !had.contains(&port.node_port))

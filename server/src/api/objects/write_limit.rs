@@ -5,10 +5,11 @@ use super::ObjectsService;
 use crate::api::list_limit::{ListLimiter, ListPermit};
 use crate::machine::Packed;
 use crate::pki::Identity;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::Kind;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 
 /// Requests up to this many bytes are limited only by their number.
 const SMALL_WRITE_BYTES: usize = 32 * 1024;
@@ -39,7 +40,7 @@ impl ReceivedBytes {
         if self.total <= SMALL_WRITE_BYTES {
             return true;
         }
-        let mut by_identity = self.by_identity.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_identity = self.by_identity.locked();
         let used = by_identity.entry(self.identity.clone()).or_default();
         *used += self.total - self.counted;
         self.counted = self.total;
@@ -52,7 +53,7 @@ impl Drop for ReceivedBytes {
         if self.counted == 0 {
             return;
         }
-        let mut by_identity = self.by_identity.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut by_identity = self.by_identity.locked();
         match by_identity.get_mut(&self.identity) {
             Some(used) if *used > self.counted => *used -= self.counted,
             _ => _ = by_identity.remove(&self.identity),

@@ -106,13 +106,13 @@ fn describe_readiness_change(old: &Object, new: &Object) -> (&'static str, &'sta
     let (before, after) = (ready_condition(old), ready_condition(new));
     let title = new.object_kind().title();
     // A node that is not ready can go from a silent agent to an unreachable host, which removes its endpoints.
-    let is_new_outage = new.as_node().is_some() && after.status != "True" && before.reason != after.reason;
+    let is_new_outage = new.as_node().is_some() && !after.is_true() && before.reason != after.reason;
     if before.status == after.status && !is_new_outage {
         return ("Normal", "Updated", format!("{title} updated"));
     }
     let detail =
         if after.message.is_empty() { after.reason.clone() } else { format!("{}: {}", after.reason, after.message) };
-    if after.status == "True" {
+    if after.is_true() {
         ("Normal", "Ready", format!("{title} is ready"))
     } else {
         ("Warning", "NotReady", format!("{title} is not ready: {detail}"))
@@ -125,7 +125,7 @@ fn ready_condition(object: &Object) -> Condition {
         (_, Some(node)) => node.status.as_ref().map(|status| &status.conditions),
         _ => None,
     };
-    conditions.and_then(|list| list.iter().find(|condition| condition.r#type == "Ready").cloned()).unwrap_or_default()
+    conditions.and_then(|list| list.iter().find(|condition| condition.is_readiness()).cloned()).unwrap_or_default()
 }
 
 /// Returns the Event generated for a change, or `None` if it has none or the changed object is itself an Event.

@@ -29,7 +29,7 @@ impl Replica {
             return None;
         }
         let mut conditions = pod.status.iter().flat_map(|status| &status.conditions);
-        let ready = conditions.find(|condition| condition.r#type == "Ready" && condition.status == "True");
+        let ready = conditions.find(|condition| condition.is_readiness() && condition.is_true());
         let ready_since = ready.map(|ready| ready.last_transition_time.parse().map_or(0, jiff::Timestamp::as_second));
         Some(Self { node: derive::node_of(pod).unwrap_or_default().into(), ready_since })
     }

@@ -35,7 +35,7 @@ pub(super) fn refresh(
         renewal_reason(&pem).is_none() && chain.first().is_some_and(|certificate| !is_revoked(state, certificate))
     });
     if is_forced || !is_usable || !servers.iter().all(|server| text.contains(server)) {
-        tls::write_private(&path, &issue(state, authorities, &servers)?)?;
+        fairlead_proto::fs::write_private(&path, &issue(state, authorities, &servers)?)?;
     }
     Ok(())
 }

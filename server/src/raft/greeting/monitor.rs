@@ -3,6 +3,7 @@
 use crate::raft::Consensus;
 use crate::raft::greeting::Responses;
 use crate::raft::rollback::RollbackDetector;
+use fairlead_proto::lock::MutexExt as _;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -48,7 +49,7 @@ impl Consensus {
     async fn store_addresses_repeatedly(&self) {
         loop {
             sleep(STORE_INTERVAL).await;
-            let moved = self.inner.greeter.addresses().moved();
+            let moved = self.inner.greeter.addresses.locked().moved();
             if !moved.is_empty() && self.is_leader() {
                 match self.set_member_addresses(moved).await {
                     Ok(()) => tracing::info!("stored the changed peer addresses"),

@@ -3,7 +3,7 @@
 //! The flags give that identity only until the cluster is restored or its addresses change. The copy is in `pki` because
 //! that directory is all that a member needs to return after losing its disk.
 
-use fairlead_proto::tls::write_private;
+use fairlead_proto::fs::write_private;
 use std::io;
 use std::path::Path;
 

@@ -5,10 +5,11 @@
 //!
 //! Invariant: data is never delayed by a timer. It is flushed as soon as the writing future yields.
 
+use fairlead_proto::lock::MutexExt as _;
 use std::future::poll_fn;
 use std::io::{self, IoSlice};
 use std::pin::{Pin, pin};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, ready};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
@@ -53,7 +54,7 @@ impl<T: AsyncWrite + Unpin> Cork<T> {
         let mut connection = pin!(connection);
         poll_fn(|cx| {
             let polled = connection.as_mut().poll(cx);
-            let mut state = self.lock();
+            let mut state = self.0.locked();
             if state.needs_flush {
                 // If the stream cannot take everything now, it wakes this task later.
                 let _ = state.poll_flush(cx)?;
@@ -67,11 +68,7 @@ impl<T: AsyncWrite + Unpin> Cork<T> {
 impl<T> Cork<T> {
     /// Returns the time of the last read from the stream.
     pub(super) fn last_read(&self) -> Instant {
-        self.lock().last_read
-    }
-
-    fn lock(&self) -> MutexGuard<'_, CorkState<T>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.locked().last_read
     }
 }
 
@@ -100,7 +97,7 @@ impl<T: AsyncWrite + Unpin> CorkState<T> {
 
 impl<T: AsyncRead + Unpin> AsyncRead for Corked<T> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buffer: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
-        let mut state = self.0.lock();
+        let mut state = self.0.0.locked();
         Pin::new(&mut state.stream).poll_read(cx, buffer).map_ok(|()| state.last_read = Instant::now())
     }
 }
@@ -115,7 +112,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Corked<T> {
         cx: &mut Context<'_>,
         parts: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let mut state = self.0.lock();
+        let mut state = self.0.0.locked();
         if state.buffer.len() == MAX_BUFFERED {
             ready!(state.poll_drain(cx))?;
         }
@@ -137,7 +134,7 @@ impl<T: AsyncWrite + Unpin> AsyncWrite for Corked<T> {
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let mut state = self.0.lock();
+        let mut state = self.0.0.locked();
         ready!(state.poll_flush(cx))?;
         Pin::new(&mut state.stream).poll_shutdown(cx)
     }

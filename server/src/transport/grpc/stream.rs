@@ -7,13 +7,14 @@
 use crate::transport::grpc::error_format::ErrorFormat;
 use crate::transport::grpc::framed::Framed;
 use bytes::Bytes;
+use fairlead_proto::lock::MutexExt as _;
 use futures::FutureExt as _;
 use h2::server::SendResponse;
 use h2::{Reason, RecvStream, SendStream};
 use http_body::{Body as _, Frame};
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::task::{Context, Poll, Waker, ready};
 use tonic::Status;
 use tonic::body::Body;
@@ -64,8 +65,10 @@ impl MessageSender {
     /// This method is cancel safe: if the future is dropped, no part of the message is sent.
     pub async fn send(&self, message: Framed) -> Option<()> {
         tokio::task::consume_budget().await;
-        poll_fn(|cx| self.lock().as_mut().map_or(Poll::Ready(None), |state| state.poll_credit(cx, message.byte_len())))
-            .await?;
+        poll_fn(|cx| {
+            self.0.locked().as_mut().map_or(Poll::Ready(None), |state| state.poll_credit(cx, message.byte_len()))
+        })
+        .await?;
         self.send_now(message)
     }
 
@@ -76,22 +79,20 @@ impl MessageSender {
 
     /// Queues a message regardless of how much data is already waiting. Returns `None` if the client is gone.
     pub fn send_now(&self, mut message: Framed) -> Option<()> {
-        let mut state = self.lock();
+        let mut state = self.0.locked();
         std::iter::from_fn(|| message.pop_chunk())
             .try_for_each(|chunk| state.as_mut()?.stream.send_data(chunk, false).ok())
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Option<SendState>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Sends `body` until it ends or the client is gone.
     async fn send_body(&self, mut body: Body, error_format: ErrorFormat) -> Option<()> {
         loop {
             let next = poll_fn(|cx| match Pin::new(&mut body).poll_frame(cx) {
-                Poll::Pending => {
-                    self.lock().as_mut().map_or(Poll::Ready(None), |state| state.stream.poll_reset(cx).map(|_| None))
-                }
+                Poll::Pending => self
+                    .0
+                    .locked()
+                    .as_mut()
+                    .map_or(Poll::Ready(None), |state| state.stream.poll_reset(cx).map(|_| None)),
                 next => next.map(Some),
             });
             let chunk = match next.await?.map(|frame| frame.map(Frame::into_data)) {
@@ -99,12 +100,12 @@ impl MessageSender {
                 Some(Ok(Err(trailers))) => {
                     let mut trailers = trailers.into_trailers().ok()?;
                     error_format.rewrite(&mut trailers);
-                    return self.lock().take()?.stream.send_trailers(trailers).ok();
+                    return self.0.locked().take()?.stream.send_trailers(trailers).ok();
                 }
                 Some(Err(_)) => {
-                    return self.lock().take().map(|mut state| state.stream.send_reset(Reason::INTERNAL_ERROR));
+                    return self.0.locked().take().map(|mut state| state.stream.send_reset(Reason::INTERNAL_ERROR));
                 }
-                None => return self.lock().take()?.stream.send_data(Bytes::new(), true).ok(),
+                None => return self.0.locked().take()?.stream.send_data(Bytes::new(), true).ok(),
             };
             self.send(Framed::from_chunk(chunk)).await?;
         }
@@ -149,7 +150,7 @@ pub(super) async fn send_response(
         error_format.rewrite(&mut head.headers);
         let sender = head.extensions.remove::<MessageSender>().unwrap_or_default();
         let stream = respond.send_response(http::Response::from_parts(head, ()), body.is_end_stream()).ok()?;
-        *sender.lock() = Some(SendState { stream, credit: INITIAL_CREDIT });
+        *sender.0.locked() = Some(SendState { stream, credit: INITIAL_CREDIT });
         (sender, body)
     };
     if body.is_end_stream() { Some(()) } else { sender.send_body(body, error_format).await }

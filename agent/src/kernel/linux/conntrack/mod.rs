@@ -17,6 +17,8 @@ use crate::kernel::time_budget::TimeBudget;
 use crate::plan::Family;
 use crate::plan::flows::{Flow, FlowSelector, Frontend, ReplySource};
 use crate::plan::service::Protocol;
+use fairlead_proto::lock::MutexExt as _;
+use fairlead_proto::lock::ignore_poison;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike as _;
 pub(crate) use reset::reset_connections;
@@ -25,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 pub use table::FlowTuple;
@@ -106,7 +108,7 @@ impl ConntrackCleaner {
     /// Records that `endpoints` are about to receive new flows, so that earlier requests do not delete their TCP
     /// connections.
     pub(super) fn protect_endpoints(&self, endpoints: impl Iterator<Item = SocketAddr>) {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.locked();
         if state.is_idle() {
             return;
         }
@@ -120,7 +122,7 @@ impl ConntrackCleaner {
         if flows.is_empty() {
             return;
         }
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.locked();
         // The worker already knows that a scan is due, and more TCP flows do not shorten its pause.
         let skip_wakeup = state.pending.last().is_some_and(|last| last.rescan_at.is_none())
             && flows.iter().all(|flows| flows.frontend.protocol == Protocol::Tcp);
@@ -131,7 +133,7 @@ impl ConntrackCleaner {
         if !skip_wakeup {
             self.shared.changed.notify_all();
         }
-        let mut thread = self.thread.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut thread = self.thread.locked();
         if thread.is_none() {
             let (shared, namespace) = (self.shared.clone(), namespace.map(Path::to_owned));
             let work = move || Worker { shared, namespace, table: None }.run();
@@ -146,17 +148,11 @@ impl ConntrackCleaner {
 impl Drop for ConntrackCleaner {
     /// Waits for the worker, which still runs the first scan of pending requests but no second scans.
     fn drop(&mut self) {
-        self.shared.lock().closed = true;
+        self.shared.state.locked().closed = true;
         self.shared.changed.notify_all();
-        if let Some(thread) = self.thread.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(thread) = self.thread.locked().take() {
             let _ = thread.join();
         }
-    }
-}
-
-impl Shared {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -245,7 +241,7 @@ impl Worker {
         while self.wait(throttled_scan) {
             std::thread::sleep(SCAN_DELAY);
             let (started, cpu_before) = (Instant::now(), cpu_time());
-            let requests = self.shared.lock().take_due();
+            let requests = self.shared.state.locked().take_due();
             match self.scan(&requests) {
                 Ok(count) => metrics::counter!("fairlead_agent_flows_forgotten_total").increment(count as u64),
                 Err(error) => {
@@ -261,7 +257,7 @@ impl Worker {
             let ended = Instant::now();
             throttled_scan =
                 Some((ended, cost)).filter(|_| budget.spend(cost, pause_after_scan(cost, false), ended) > ended);
-            self.shared.lock().finish_scan(requests);
+            self.shared.state.locked().finish_scan(requests);
         }
     }
 
@@ -269,7 +265,7 @@ impl Worker {
     ///
     /// `throttled_scan` is the end time and CPU time of the last scan, if it exceeded the budget.
     fn wait(&self, throttled_scan: Option<(Instant, Duration)>) -> bool {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.locked();
         loop {
             if state.closed {
                 return state.pending.iter().any(|request| request.rescan_at.is_none());
@@ -280,10 +276,8 @@ impl Worker {
             });
             state = match state.time_until_due().map(|next| next.max(remaining)) {
                 Some(Duration::ZERO) => return true,
-                Some(remaining) => {
-                    self.shared.changed.wait_timeout(state, remaining).unwrap_or_else(PoisonError::into_inner).0
-                }
-                None => self.shared.changed.wait(state).unwrap_or_else(PoisonError::into_inner),
+                Some(remaining) => ignore_poison(self.shared.changed.wait_timeout(state, remaining)).0,
+                None => ignore_poison(self.shared.changed.wait(state)),
             };
         }
     }
@@ -319,7 +313,7 @@ impl Worker {
             }
             // Hold the lock until the entries are deleted. An endpoint that is served again is recorded under this lock
             // before it gets its first new flow.
-            let state = self.shared.lock();
+            let state = self.shared.state.locked();
             let is_stale = |entry: &Entry<'_>| {
                 index.matching(&entry.flow).any(|request| !state.is_protected(&entry.flow, request))
             };

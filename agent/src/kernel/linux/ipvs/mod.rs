@@ -19,6 +19,7 @@ use crate::kernel::{Kernel, KernelError};
 use crate::plan::ipvs::diff::{cleanup, drain};
 use crate::plan::ipvs::{FamilyState, IpvsPlane, IpvsState, Op, Set};
 use failures::{FailedServers, check_failures, explain_missing_scheduler};
+use fairlead_proto::lock::MutexExt as _;
 use netlink_sys::protocols::{NETLINK_GENERIC, NETLINK_NETFILTER, NETLINK_ROUTE};
 use nix::errno::Errno;
 use rules::{FixedRules, RulesByFamily};
@@ -28,7 +29,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// Interval between drift checks while they are fast.
@@ -179,7 +180,7 @@ impl Ipvs {
         operation: &str,
         work: impl FnOnce(&mut Sockets) -> io::Result<T>,
     ) -> Result<T, KernelError> {
-        let mut slot = lock(&self.sockets);
+        let mut slot = self.sockets.locked();
         let mut sockets = match slot.take() {
             Some(sockets) => sockets,
             None => program::in_namespace(self.namespace.as_deref(), Sockets::open)?.map_err(socket_open_error)?,
@@ -437,8 +438,4 @@ impl Kernel<IpvsPlane> for Ipvs {
             (None, None) => Ok(()),
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

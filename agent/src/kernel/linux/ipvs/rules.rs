@@ -15,10 +15,11 @@ use crate::plan::host::{ACCEPT_CHAIN, DNS_CHAIN};
 use crate::plan::ipvs::Op;
 use crate::plan::ipvs::chain::{JUMPS, Table};
 use crate::plan::ipvs::set::PREFIX;
+use fairlead_proto::lock::MutexExt as _;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 /// If reading takes longer than this, drift checks use the cache and refresh it in the background.
@@ -83,7 +84,7 @@ impl FixedRules {
 
     /// Reads the rules, and records how iptables prints the chains in `written`, which were just written.
     fn read(&self, written: &[Op]) -> Result<RulesByFamily, KernelError> {
-        let (started, generation) = (Instant::now(), self.lock().write_generation);
+        let (started, generation) = (Instant::now(), self.state.locked().write_generation);
         let mut rules = RulesByFamily::new();
         for family in Family::ALL {
             let text = match self.save(family) {
@@ -93,7 +94,7 @@ impl FixedRules {
                 saved => saved?,
             };
             let (mut chains, jumps) = parse_save_output(&text);
-            let mut state = self.lock();
+            let mut state = self.state.locked();
             state.record_printed(family, written, &chains);
             for ((table, name), lines) in &mut chains {
                 let known = state.chain_texts.get(&(family, *table, name.clone()));
@@ -105,7 +106,7 @@ impl FixedRules {
                 rules.insert(family, (chains, jumps));
             }
         }
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         if state.write_generation == generation {
             state.cached = Some((rules.clone(), Instant::now(), started.elapsed()));
         }
@@ -114,7 +115,7 @@ impl FixedRules {
 
     /// Returns the cached rules if reading is slow, and otherwise reads the current rules.
     pub(super) fn read_cached(self: &Arc<Self>) -> Result<RulesByFamily, KernelError> {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         let (rules, needs_refresh) = match &state.cached {
             Some((rules, read_at, cost)) if *cost > SLOW_READ_THRESHOLD => {
                 (rules.clone(), read_at.elapsed() > *cost * REFRESH_FACTOR)
@@ -131,7 +132,7 @@ impl FixedRules {
                 if let Err(error) = this.read_fresh() {
                     tracing::error!(%error, "failed to read the iptables rules of IPVS mode");
                 }
-                this.lock().is_refreshing = false;
+                this.state.locked().is_refreshing = false;
             });
         }
         Ok(rules)
@@ -158,7 +159,7 @@ impl FixedRules {
     }
 
     fn invalidate_cache(&self) {
-        let mut state = self.lock();
+        let mut state = self.state.locked();
         state.write_generation += 1;
         state.cached = None;
     }
@@ -175,10 +176,6 @@ impl FixedRules {
             }
             read => read,
         }
-    }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

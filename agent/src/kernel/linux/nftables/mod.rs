@@ -17,6 +17,7 @@ use crate::plan::Family;
 use crate::plan::nftables::set::family_name;
 use crate::plan::nftables::structure::{PICKS, TABLE, affinity_map_names, feature_probe_ops};
 use crate::plan::nftables::{Bytes, NftablesPlane, Observed, Op, Set, Structure, Table};
+use fairlead_proto::lock::MutexExt as _;
 use netlink::{Edit, MAX_TRANSACTION_BYTES, NftSocket, Watch};
 use nix::errno::Errno;
 use std::cell::LazyCell;
@@ -25,7 +26,7 @@ use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 /// Maximum passes to delete the session affinity entries of a removed endpoint. An entry added during one pass is found
@@ -156,7 +157,7 @@ impl Nftables {
         port: Option<&AtomicU32>,
         work: impl FnOnce(&mut NftSocket) -> io::Result<T>,
     ) -> io::Result<T> {
-        let mut slot = lock(slot);
+        let mut slot = slot.locked();
         let mut socket = match slot.take() {
             Some(socket) => socket,
             None => {
@@ -295,7 +296,7 @@ impl Nftables {
             let chain = listed.get_mut(family).and_then(|chains| chains.remove(name));
             if let Some(chain) = chain.filter(|chain| chain.rules.len() == rules.len()) {
                 let known = KnownChain { encoded: chain.rules, rules: rules.to_vec() };
-                lock(&self.known_chains).insert((*family, name.clone()), known);
+                self.known_chains.locked().insert((*family, name.clone()), known);
             }
         }
         Ok(())
@@ -313,19 +314,20 @@ impl Nftables {
         for (name, chain) in self.with_reader("listing chains", |socket| listing::chains(socket, family))? {
             let key = (family, name.clone());
             let is_same = |known: &&KnownChain| known.encoded == chain.rules;
-            let known = lock(&self.known_chains).get(&key).filter(is_same).map(|known| known.rules.clone());
+            let known = self.known_chains.locked().get(&key).filter(is_same).map(|known| known.rules.clone());
             let rules = known.unwrap_or_else(|| match printed.chains.get(&name) {
                 Some(lines) => {
                     let rules = text::rules(lines).to_vec();
                     let known = KnownChain { encoded: chain.rules, rules: rules.clone() };
-                    lock(&self.known_chains).entry(key).or_insert(known);
+                    self.known_chains.locked().entry(key).or_insert(known);
                     rules
                 }
                 None => vec!["# a rule that nft cannot list".to_owned(); chain.rules.len()],
             });
             structure.chains.insert(name, chain.hook.into_iter().chain(rules).collect());
         }
-        lock(&self.known_chains)
+        self.known_chains
+            .locked()
             .retain(|(chain_family, name), _| *chain_family != family || structure.chains.contains_key(name));
         Ok(structure)
     }
@@ -454,8 +456,4 @@ fn commit_error(family: Family, edits: &[Edit<'_>], source: io::Error) -> Kernel
     let sets: std::collections::BTreeSet<&str> = edits.iter().map(|edit| edit.set).collect();
     let operation = format!("{} {TABLE}: {}", family_name(family), sets.into_iter().collect::<Vec<_>>().join(", "));
     KernelError::Netlink { what: operation, source }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,7 +1,6 @@
 //! Everything that the pages show, and the findings derived from it. Pure.
 
 pub mod freshness;
-pub mod health;
 mod labels;
 pub mod nodes;
 pub mod objects;
@@ -11,10 +10,10 @@ pub mod services;
 pub mod tests;
 
 use super::route::Page;
-use crate::client::check::resolution::Expected;
-use crate::client::check::{Section, cluster};
-use crate::client::findings::Finding;
-use crate::client::paths::PathTests;
+use crate::client::diagnosis::check::resolution::Expected;
+use crate::client::diagnosis::check::{Section, cluster};
+use crate::client::diagnosis::findings::Finding;
+use crate::client::diagnosis::paths::PathTests;
 use crate::client::revisions::Revision;
 use crate::client::verbs::status::describe_missing_quorum;
 use fairlead_proto::v1::{HistoryEvent, NodeDataplane, StatusResponse, WaitProgrammedResponse};

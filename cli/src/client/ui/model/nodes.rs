@@ -1,9 +1,9 @@
 //! Rates the nodes with the checks of `check`.
 
 use super::Model;
-use super::health::Health;
-use crate::client::check::{nodes, outside_dns, resolution};
-use crate::client::findings::{Finding, Level};
+use crate::client::diagnosis::check::{nodes, outside_dns, resolution};
+use crate::client::diagnosis::findings::{Finding, Level};
+use crate::client::diagnosis::health::Health;
 use fairlead_proto::v1::{DataplaneAnswer, NodeProgress};
 
 /// A node and its findings.

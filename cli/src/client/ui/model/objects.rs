@@ -1,11 +1,11 @@
 //! The objects that the watches have delivered, and a summary of each Service that is recomputed only after a change
 //! that concerns it.
 
-use super::health::Health;
 use super::labels::{LabelIndex, Labels, Selectable, selects};
+use crate::client::diagnosis::health::Health;
+use crate::client::diagnosis::why::pods::pod_labels;
+use crate::client::diagnosis::why::{ServiceFacts, check_backends};
 use crate::client::output::sorted_pairs;
-use crate::client::why::pods::pod_labels;
-use crate::client::why::{ServiceFacts, check_backends};
 use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Endpoints, Kind, Node, Object, Pod, Service, ServiceSpec, object};

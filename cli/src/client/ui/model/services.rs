@@ -1,14 +1,14 @@
 //! Rates the Services with the checks of `why`.
 
 use super::Model;
-use super::health::{Health, first_problem};
 use super::objects::ServiceEntry;
-use crate::client::check::{Section, addresses};
-use crate::client::findings::{Finding, Level};
-use crate::client::paths::{is_testable, service_path};
+use crate::client::diagnosis::check::{Section, addresses};
+use crate::client::diagnosis::findings::{Finding, Level};
+use crate::client::diagnosis::health::{Health, first_problem};
+use crate::client::diagnosis::paths::{is_testable, service_path};
+use crate::client::diagnosis::why::nodes::outage;
+use crate::client::diagnosis::why::{ServiceFacts, check_backends, check_dataplanes, check_traffic, diagnose_service};
 use crate::client::ui::route::Page;
-use crate::client::why::nodes::outage;
-use crate::client::why::{ServiceFacts, check_backends, check_dataplanes, check_traffic, diagnose_service};
 use fairlead_proto::v1::Service;
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
@@ -199,7 +199,7 @@ impl Model {
 
 /// Returns false for an ExternalName, which the nodes do not program.
 pub fn has_rules(entry: &ServiceEntry) -> bool {
-    entry.spec().r#type != "ExternalName"
+    !entry.spec().is_external_name()
 }
 
 /// Runs [`check_dataplanes`] for many Services. Results are cached by the number of nodes that are behind, except for

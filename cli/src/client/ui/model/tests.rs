@@ -1,10 +1,10 @@
 //! Tests of the model, and the small cluster that the tests of the pages share.
 
-use super::health::Health;
 use super::scope::Permissions;
 use super::*;
-use crate::client::paths::tests::{answer, result};
-use crate::client::why::{ServiceFacts, check_backends, diagnose_service};
+use crate::client::diagnosis::health::Health;
+use crate::client::diagnosis::paths::tests::{answer, result};
+use crate::client::diagnosis::why::{ServiceFacts, check_backends, diagnose_service};
 use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{

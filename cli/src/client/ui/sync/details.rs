@@ -4,14 +4,14 @@
 //! A query that fails leaves no result, so that the page does not show an old one.
 
 use super::Link;
-use crate::client::check::{cluster, cluster_facts, node_facts};
-use crate::client::findings::Finding;
+use crate::client::diagnosis::check::{cluster, cluster_facts, node_facts};
+use crate::client::diagnosis::findings::Finding;
+use crate::client::diagnosis::why::check_name_resolution;
 use crate::client::revisions::{describe_revisions, split_baseline};
 use crate::client::ui::model::services::has_rules;
 use crate::client::ui::model::{Details, Inspection, Model, Resolution, ServerChecks};
 use crate::client::ui::route::Page;
 use crate::client::ui::shared::now_ms;
-use crate::client::why::check_name_resolution;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{DataplaneRequest, Kind, NodeDataplane, ResolveQuery, RevisionsRequest};
 use std::collections::BTreeMap;
@@ -247,7 +247,7 @@ fn history_input(model: &Model, namespace: &str, name: &str) -> Option<u64> {
 
 /// Returns the revision of a Service's DNS records and the nodes that can be asked, once those are known.
 fn lookup_input(model: &Model, namespace: &str, name: &str) -> Option<(u64, Vec<String>)> {
-    let is_headless = model.objects.service(namespace, name).is_some_and(|entry| entry.spec().cluster_ip == "None");
+    let is_headless = model.objects.service(namespace, name).is_some_and(|entry| entry.spec().is_headless());
     let endpoints = model.objects.namespaces.get(namespace).and_then(|contents| contents.endpoints.get(name));
     let endpoints_revision =
         endpoints.filter(|_| is_headless).and_then(|record| Some(record.metadata.as_ref()?.revision));

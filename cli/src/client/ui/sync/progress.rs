@@ -1,7 +1,7 @@
 //! Polls what cannot be watched and must always be current: the quorum, the members and the progress of the nodes.
 
 use super::Link;
-use crate::client::check::node_facts::PROGRAMMED_TIMEOUT;
+use crate::client::diagnosis::check::node_facts::PROGRAMMED_TIMEOUT;
 use crate::client::failure::Failure;
 use crate::client::ui::model::Model;
 use crate::client::ui::shared::now_ms;

@@ -2,8 +2,8 @@
 
 use super::Context;
 use crate::client::changes::abbreviate;
-use crate::client::findings::{Finding, Level};
-use crate::client::ui::model::health::{Health, is_partial_failure};
+use crate::client::diagnosis::findings::{Finding, Level};
+use crate::client::diagnosis::health::Health;
 use crate::client::ui::route::{MAX_VALUE_CHARS, Page, Route};
 use jiff::Timestamp;
 use maud::{Markup, html};
@@ -35,7 +35,7 @@ impl Context<'_> {
         let mut findings: Vec<&Finding> = findings.into_iter().collect();
         findings.sort_by_key(|finding| match finding.level {
             Level::Wrong => 0,
-            Level::Note if is_partial_failure(finding) => 1,
+            Level::Note if finding.is_partial => 1,
             Level::Warn => 2,
             Level::Note => 3,
             Level::Ok => 4,
@@ -47,7 +47,7 @@ impl Context<'_> {
     pub fn finding(&self, finding: &Finding) -> Markup {
         let (level, label) = match finding.level {
             Level::Ok => (Level::Ok, "Passed"),
-            Level::Note if is_partial_failure(finding) => (Level::Warn, "Partial"),
+            Level::Note if finding.is_partial => (Level::Warn, "Partial"),
             Level::Note => (Level::Note, "Note"),
             Level::Warn if finding.incomplete => (Level::Warn, "Not checked"),
             Level::Warn => (Level::Warn, "Warning"),

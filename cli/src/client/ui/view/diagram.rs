@@ -3,16 +3,16 @@
 
 use super::components::{PAGE_SIZE, node_link};
 use super::{Context, endpoints};
-use crate::client::findings::Level;
+use crate::client::diagnosis::findings::Level;
+use crate::client::diagnosis::why::ServiceFacts;
 use crate::client::ui::model::objects::ServiceEntry;
-use crate::client::why::ServiceFacts;
 use fairlead_proto::v1::{AddressAssignment, ServicePort, ServiceSpec, int_or_string};
 use maud::{Markup, html};
 
 /// Renders the diagram as a section.
 pub fn render(context: &Context<'_>, entry: &ServiceEntry, facts: &ServiceFacts) -> Markup {
     let spec = entry.spec();
-    let is_alias = spec.r#type == "ExternalName";
+    let is_alias = spec.is_external_name();
     let (groups, pager) = endpoints::render(context, facts);
     html! {
         section #diagram .card {
@@ -50,14 +50,14 @@ fn addresses(context: &Context<'_>, entry: &ServiceEntry) -> Markup {
     let balanced: Vec<&String> = entry.load_balancer_addresses().collect();
     html! {
         dl {
-            @if spec.r#type == "ExternalName" {
+            @if spec.is_external_name() {
                 dt { "Alias for" } dd .mono { (spec.external_name) }
-            } @else if spec.cluster_ip == "None" {
+            } @else if spec.is_headless() {
                 dt { "Headless" } dd { "The name resolves to the ready endpoints." }
             } @else {
                 dt { "ClusterIP" } @for address in &spec.cluster_ips { dd .mono { (address) } }
             }
-            @if spec.r#type == "LoadBalancer" {
+            @if spec.is_load_balancer() {
                 dt { "LoadBalancer" }
                 @if balanced.is_empty() { dd { (context.badge(Level::Warn, "Pending")) } }
                 @for address in balanced.iter().take(PAGE_SIZE) {
@@ -111,9 +111,9 @@ fn port_mapping(port: &ServicePort) -> Markup {
 /// Returns the settings that limit which endpoints a connection can reach.
 fn policies(spec: &ServiceSpec) -> Vec<&str> {
     let settings = [
-        (spec.internal_traffic_policy.as_deref() == Some("Local"), "Internal traffic stays on its node"),
-        (spec.external_traffic_policy == "Local", "External traffic stays on its node"),
-        (spec.session_affinity == "ClientIP", "Session affinity by client IP"),
+        (spec.is_internal_traffic_local(), "Internal traffic stays on its node"),
+        (spec.is_external_traffic_local(), "External traffic stays on its node"),
+        (spec.has_client_ip_affinity(), "Session affinity by client IP"),
     ];
     let active = settings.into_iter().filter_map(|(is_set, text)| is_set.then_some(text));
     active.chain(spec.traffic_distribution.as_deref()).collect()

@@ -3,10 +3,10 @@
 use super::Context;
 use super::components::{matches_all, node_link};
 use crate::client::changes::abbreviate;
-use crate::client::findings::Level;
-use crate::client::why::ServiceFacts;
-use crate::client::why::ejections::describe_reason;
-use crate::client::why::pods::not_ready_reason;
+use crate::client::diagnosis::findings::Level;
+use crate::client::diagnosis::why::ServiceFacts;
+use crate::client::diagnosis::why::ejections::describe_reason;
+use crate::client::diagnosis::why::pods::not_ready_reason;
 use fairlead_proto::v1::{Endpoint, Pod};
 use maud::{Markup, html};
 use std::collections::{BTreeMap, BTreeSet};
@@ -189,7 +189,7 @@ pub fn is_deleted(pod: &Pod) -> bool {
 /// probe that passes.
 pub fn probe_output(pod: &Pod) -> Markup {
     let conditions = pod.status.iter().flat_map(|status| &status.conditions);
-    let mut failed = conditions.filter(|it| it.r#type == "Ready" && it.status != "True" && !it.message.is_empty());
+    let mut failed = conditions.filter(|it| it.is_readiness() && !it.is_true() && !it.message.is_empty());
     html! {
         @if let Some(condition) = failed.next() {
             pre .probe { (abbreviate(&condition.message, MAX_PROBE_CHARS)) }

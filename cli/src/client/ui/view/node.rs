@@ -3,10 +3,10 @@
 use super::components::{card, format_date, format_time, hint, key_values, table, unknown_badge};
 use super::endpoints::{is_deleted, probe_output};
 use super::{Context, nodes};
-use crate::client::findings::Level;
+use crate::client::diagnosis::findings::Level;
+use crate::client::diagnosis::why::pods::{not_ready_reason, pod_name};
 use crate::client::ui::model::nodes::NodeReport;
 use crate::client::ui::route::Page;
-use crate::client::why::pods::{not_ready_reason, pod_name};
 use fairlead_proto::model::workload::{ORIGIN, SOURCE};
 use fairlead_proto::v1::{HistoryEvent, HostCondition, HostConditionState, Kind, Pod};
 use maud::{Markup, html};

@@ -2,10 +2,10 @@
 
 use super::Context;
 use super::components::{brief, format_time, matches_all, node_link, table, with_code};
-use crate::client::findings::Level;
+use crate::client::diagnosis::findings::Level;
+use crate::client::diagnosis::why::pods::not_ready_reason;
 use crate::client::ui::model::Model;
 use crate::client::ui::model::nodes::NodeReport;
-use crate::client::why::pods::not_ready_reason;
 use fairlead_proto::model::annotations::DRAIN;
 use fairlead_proto::v1::{HostConditionState, NodeProgress, Pod};
 use maud::{Markup, html};

@@ -3,10 +3,10 @@
 use super::components::{PAGE_SIZE, card, format_time, node_link, restricted, table, unknown_badge};
 use super::services::{first_service_guide, namespace_notice};
 use super::{Context, problems};
-use crate::client::check::Section;
-use crate::client::check::timing::format_micros;
-use crate::client::findings::Level;
-use crate::client::ui::model::health::Health;
+use crate::client::diagnosis::check::Section;
+use crate::client::diagnosis::check::timing::format_micros;
+use crate::client::diagnosis::findings::Level;
+use crate::client::diagnosis::health::Health;
 use crate::client::ui::model::nodes::NodeReport;
 use crate::client::ui::route::Page;
 use crate::client::verbs::status::describe_missing_quorum;

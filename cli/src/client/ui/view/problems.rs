@@ -2,9 +2,9 @@
 
 use super::Context;
 use super::components::{brief, hint, node_link, unknown_badge};
-use crate::client::check::{self, Section};
-use crate::client::findings::{Finding, Level};
-use crate::client::ui::model::health::Health;
+use crate::client::diagnosis::check::{self, Section};
+use crate::client::diagnosis::findings::{Finding, Level};
+use crate::client::diagnosis::health::Health;
 use crate::client::ui::model::nodes::NodeReport;
 use crate::client::ui::model::services::ServiceRow;
 use crate::client::ui::route::{Page, Route};

@@ -4,12 +4,12 @@ use super::components::{MAX_TEXT_CHARS, PAGE_SIZE, card, format_date, key_values
 use super::services::namespace_notice;
 use super::{Context, diagram};
 use crate::client::changes::abbreviate;
-use crate::client::findings::Level;
+use crate::client::diagnosis::findings::Level;
+use crate::client::diagnosis::why::ServiceFacts;
+use crate::client::diagnosis::why::nodes::{count_nodes, count_programmed, describe_problem};
 use crate::client::output::to_yaml_string;
 use crate::client::revisions::Revision;
 use crate::client::ui::route::{Page, Route};
-use crate::client::why::ServiceFacts;
-use crate::client::why::nodes::{count_nodes, count_programmed, describe_problem};
 use fairlead_proto::v1::NodeProgress;
 use maud::{Markup, html};
 use serde_json::Value;
@@ -54,7 +54,7 @@ pub fn render(context: &Context<'_>, namespace: &str, name: &str) -> Markup {
         div .columns {
             (card("history", "History", &history(context)))
             div {
-                @if entry.spec().r#type != "ExternalName" {
+                @if !entry.spec().is_external_name() {
                     (card("programmed", "Programmed on nodes", &programmed(context, &report.facts)))
                 }
                 (key_values("selector", "Selector", &entry.spec().selector))

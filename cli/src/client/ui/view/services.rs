@@ -2,12 +2,13 @@
 
 use super::Context;
 use super::components::{card, matches_all, table, with_code};
-use crate::client::ui::model::health::Health;
+use crate::client::diagnosis::health::Health;
+use crate::client::diagnosis::why::ServiceFacts;
+use crate::client::diagnosis::why::nodes::{count_nodes, count_programmed};
 use crate::client::ui::model::objects::ServiceEntry;
 use crate::client::ui::model::services::ServiceRow;
 use crate::client::ui::route::{Page, Route};
-use crate::client::why::ServiceFacts;
-use crate::client::why::nodes::{count_nodes, count_programmed};
+use fairlead_proto::model::CLUSTER_IP_NONE;
 use fairlead_proto::model::DEFAULT_NAMESPACE;
 use maud::{Markup, html};
 
@@ -115,7 +116,7 @@ fn row(context: &Context<'_>, service: &ServiceRow, nodes: &ServiceFacts) -> Mar
             td { (spec.r#type) }
             td .mono { (lines(addresses(service.entry))) }
             td .mono { (lines(ports)) }
-            @if spec.r#type == "ExternalName" {
+            @if spec.is_external_name() {
                 td { "–" } td { "–" }
             } @else {
                 td { (summary.ready) "/" (summary.total) }
@@ -135,7 +136,7 @@ fn addresses(entry: &ServiceEntry) -> Vec<String> {
     let spec = entry.spec();
     let all = spec.cluster_ips.iter().chain(entry.load_balancer_addresses()).chain(&spec.external_ips);
     let all = all.chain([&spec.external_name]).filter(|address| !address.is_empty());
-    all.map(|address| if address == "None" { "headless".to_owned() } else { address.clone() }).collect()
+    all.map(|address| if address == CLUSTER_IP_NONE { "headless".to_owned() } else { address.clone() }).collect()
 }
 
 /// Says which namespaces are shown, unless all are, and why the one that the page names is not.

@@ -1,8 +1,8 @@
 //! `describe` output for the endpoints that nodes have ejected.
 
 use crate::client::Session;
+use crate::client::diagnosis::why::ejections::summarize;
 use crate::client::table::Description;
-use crate::client::why::ejections::summarize;
 use fairlead_proto::v1::{DataplaneAnswer, DataplaneRequest};
 use std::collections::BTreeMap;
 use tokio::sync::OnceCell;

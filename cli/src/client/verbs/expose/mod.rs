@@ -10,6 +10,7 @@ use crate::client::targets::{self, Targets};
 use crate::options::GlobalOptions;
 use clap::Args;
 use fairlead_proto::manifest;
+use fairlead_proto::model::CLUSTER_IP_NONE;
 use fairlead_proto::v1::Kind;
 use serde_json::{Map, Value, json};
 
@@ -173,7 +174,7 @@ fn build_service(object: &DisplayObject, args: &ExposeArgs) -> Result<Value, Fai
     }
     let mut spec = json!({"selector": selector});
     let ports = build_ports(object, args);
-    if ports.is_empty() && args.cluster_ip.as_deref() != Some("None") {
+    if ports.is_empty() && args.cluster_ip.as_deref() != Some(CLUSTER_IP_NONE) {
         return Err(Failure::local("couldn't find port via --port flag or introspection"));
     }
     if !ports.is_empty() {

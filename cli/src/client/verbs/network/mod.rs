@@ -3,8 +3,8 @@
 mod engine;
 
 use crate::client::connect::{InterceptedChannel, ServerPool};
+use crate::client::diagnosis::findings::TextOrJson;
 use crate::client::failure::Failure;
-use crate::client::findings::TextOrJson;
 use crate::client::output::print;
 use crate::client::retry::RequestKind;
 use crate::client::table::Aligner;

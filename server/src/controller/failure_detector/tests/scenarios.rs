@@ -236,6 +236,22 @@ fn suspicion_right_after_an_election_is_checked_at_once() {
 }
 
 #[test]
+fn new_leader_gives_every_node_a_full_grace_period() {
+    for host_checks in [false, true] {
+        let mut cluster = Simulation::new(5, 1);
+        cluster.hosts.iter_mut().for_each(|host| host.facts.host_checks = host_checks);
+        cluster.run(2 * GRACE);
+        cluster.hosts[1].agent_runs = false;
+        cluster.run(GRACE - seconds(5.0));
+        cluster.elect();
+        cluster.run(GRACE - seconds(1.0));
+        assert_eq!((cluster.expiries.len(), cluster.frozen.len()), (0, 0));
+        cluster.run(seconds(3.0));
+        assert!(cluster.expiries.len() == 1 && cluster.outage(1).is_some());
+    }
+}
+
+#[test]
 fn paused_leader_ignores_the_gap_and_the_checks_that_span_it() {
     let mut cluster = Simulation::new(5, 1);
     (cluster.hosts[1].is_up, cluster.hosts[2].agent_runs) = (false, false);

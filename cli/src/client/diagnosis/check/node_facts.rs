@@ -1,0 +1,62 @@
+//! Collects the facts for `check` from the agents: the drift of their kernel rules, how they resolve a name, and
+//! whether their test connections pass.
+
+use crate::client::connect::ServerPool;
+use crate::client::diagnosis::check::resolution::Expected;
+use crate::client::diagnosis::paths::{self, PathTests};
+use crate::client::failure::Failure;
+use fairlead_proto::model::{DEFAULT_NAMESPACE, Key};
+use fairlead_proto::v1::{
+    DataplaneRequest, GetRequest, Kind, ListRequest, NodeDataplane, Object, OutsideDnsQuery, ResolveQuery,
+};
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// How long nodes get to program a revision, so that a recent write is not reported as lag.
+pub const PROGRAMMED_TIMEOUT: Duration = Duration::from_secs(3);
+/// Number of Services among which one with a ClusterIP is sought if the `kubernetes` Service does not exist.
+const CANDIDATE_SERVICES: u32 = 100;
+
+/// Returns the responses of the connected nodes and, if they resolved a name, what it should resolve to. With
+/// `hidden_names`, they also look for Services that hide a name of their hosts.
+///
+/// # Errors
+/// Fails if the request is rejected or no server responds in time.
+pub async fn inspect(
+    servers: &ServerPool,
+    hidden_names: bool,
+) -> Result<(Vec<NodeDataplane>, Option<Expected>), Failure> {
+    let (resolve, expected) = choose_service(servers).await.unzip();
+    let request = DataplaneRequest {
+        diff: true,
+        outside_dns: Some(OutsideDnsQuery { hidden_names }),
+        ..DataplaneRequest::default()
+    };
+    match servers.dataplane(DataplaneRequest { resolve, ..request.clone() }).await {
+        // The Service was deleted in the meantime.
+        Err(failure) if failure.is_not_found() => Ok((servers.dataplane(request).await?.nodes, None)),
+        result => Ok((result?.nodes, expected)),
+    }
+}
+
+/// Makes the connected nodes send test connections to `service`, which is `namespace/name`, or to a sample of all.
+pub async fn test_paths(servers: &ServerPool, service: Option<String>) -> PathTests {
+    let response = servers.dataplane(paths::request(service)).await;
+    PathTests::new(response.map(|response| response.nodes).map_err(|failure| failure.text()))
+}
+
+/// Chooses the Service whose name the nodes resolve: `kubernetes`, or else the first one with a ClusterIP.
+async fn choose_service(servers: &ServerPool) -> Option<(ResolveQuery, Expected)> {
+    let to_query = |object: &Object| {
+        let spec = object.as_service()?.spec.as_ref().filter(|spec| spec.cluster_ip.parse::<IpAddr>().is_ok())?;
+        let (namespace, name) = (object.metadata().namespace.clone(), object.metadata().name.clone());
+        Some((ResolveQuery { namespace, name, ..ResolveQuery::default() }, Expected::cluster_ips(spec)))
+    };
+    let key = Some(Key::new(Kind::Service, DEFAULT_NAMESPACE, "kubernetes").to_wire());
+    let built_in = servers.get(GetRequest { key, ..GetRequest::default() }).await;
+    if let Some(chosen) = built_in.ok().and_then(|response| to_query(response.object.as_ref()?)) {
+        return Some(chosen);
+    }
+    let request = ListRequest { kind: Kind::Service.into(), limit: CANDIDATE_SERVICES, ..ListRequest::default() };
+    servers.list(request).await.ok()?.items.iter().find_map(to_query)
+}

@@ -1,0 +1,109 @@
+//! Judges how a node resolves names outside the cluster. Pure.
+
+use crate::client::diagnosis::check::topic;
+use crate::client::diagnosis::findings::Finding;
+use fairlead_proto::v1::{DataplaneAnswer, OutsideDnsAnswer, UpstreamTest};
+use std::collections::BTreeMap;
+
+const INSTALL_COMMAND: &str = "sudo fairlead dns install";
+const AGENT_LOG_COMMAND: &str = "journalctl -u fairlead-agent";
+
+/// Returns the findings for one node's response. They do not name the node.
+pub fn evaluate(response: &DataplaneAnswer) -> Vec<Finding> {
+    let Some(answer) = &response.outside_dns else { return Vec::new() };
+    let mut findings = forwarding(answer);
+    findings.extend(answer.other_sites.iter().map(|server| {
+        let text = format!(
+            "the host's resolver lists the server {}, which resolves outside names differently",
+            server.address
+        );
+        Finding::wrong(text, INSTALL_COMMAND).with_details(vec![server.reason.clone()])
+    }));
+    findings.extend(answer.hidden_names.iter().map(|hidden| {
+        let text = format!("a Service hides the host's own name {} ({})", hidden.name, hidden.addresses.join(", "));
+        Finding::warn(
+            text,
+            "use the full name, rename the Service, or run `fairlead dns install` with another --namespace",
+        )
+    }));
+    if answer.names_left_out > 0 {
+        findings.push(Finding::note(format!(
+            "{} Service names were not compared with the host's own",
+            answer.names_left_out
+        )));
+    }
+    let with_topic =
+        |finding: Finding| if finding.hint.is_empty() { finding } else { finding.with_topic(topic::NAME_RESOLUTION) };
+    findings.into_iter().map(with_topic).collect()
+}
+
+fn forwarding(answer: &OutsideDnsAnswer) -> Vec<Finding> {
+    if !answer.error.is_empty() {
+        let text = format!("node-local DNS does not respond, so it cannot forward: {}", answer.error);
+        return answer.is_host_set_up.then(|| Finding::wrong(text, AGENT_LOG_COMMAND)).into_iter().collect();
+    }
+    let mut zones: BTreeMap<&str, Vec<&UpstreamTest>> = BTreeMap::new();
+    answer.upstreams.iter().for_each(|test| zones.entry(&test.zone).or_default().push(test));
+    let mut findings: Vec<Finding> = zones.iter().map(|(zone, tests)| judge_zone(zone, tests)).collect();
+    if answer.needs_upstream && !answer.has_upstream {
+        let text = "node-local DNS cannot forward: it has no upstream, although the host has name servers";
+        let cause = "--dns-upstream is none, /etc/fairlead/resolv.conf.before is missing, a link has lost its name \
+                     servers, or systemd-resolved validates or encrypts in a way that Fairlead would bypass";
+        findings.push(Finding::wrong(text, INSTALL_COMMAND).with_details(vec![cause.to_owned()]));
+    }
+    findings
+}
+
+fn judge_zone(zone: &str, tests: &[&UpstreamTest]) -> Finding {
+    let names = if zone.is_empty() { "outside names".to_owned() } else { format!("names in {zone}") };
+    let failed: Vec<&str> = tests.iter().filter(|test| !test.error.is_empty()).map(|test| &*test.upstream).collect();
+    let hint = "check the name servers from this host, or set --dns-upstream";
+    let finding = match failed.len() {
+        0 => return Finding::ok(format!("node-local DNS forwards {names}")),
+        count if count == tests.len() => Finding::wrong(
+            format!("node-local DNS cannot forward {names}: no upstream works ({})", failed.join(", ")),
+            hint,
+        ),
+        _ => Finding::warn(format!("an upstream for {names} does not work ({})", failed.join(", ")), hint),
+    };
+    let errors = tests.iter().filter(|test| !test.error.is_empty());
+    finding.with_details(errors.map(|test| format!("{}: {}", test.upstream, test.error)).collect())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::diagnosis::findings::Level;
+    use fairlead_proto::v1::{HiddenName, OtherSiteServer};
+
+    fn levels(change: impl FnOnce(&mut OutsideDnsAnswer)) -> Vec<Level> {
+        let mut answer =
+            OutsideDnsAnswer { is_host_set_up: true, has_upstream: true, needs_upstream: true, ..Default::default() };
+        change(&mut answer);
+        let response = DataplaneAnswer { outside_dns: Some(answer), ..DataplaneAnswer::default() };
+        evaluate(&response).iter().map(|finding| finding.level).collect()
+    }
+
+    fn test(zone: &str, error: &str) -> UpstreamTest {
+        UpstreamTest { upstream: "192.0.2.1".into(), zone: zone.into(), error: error.into() }
+    }
+
+    #[test]
+    fn a_zone_fails_only_if_all_its_upstreams_do() {
+        assert_eq!(levels(|answer| answer.upstreams = vec![test("", "")]), [Level::Ok]);
+        assert_eq!(levels(|answer| answer.upstreams = vec![test("", "silent"), test("", "")]), [Level::Warn]);
+        assert_eq!(
+            levels(|answer| answer.upstreams = vec![test("", ""), test("corp", "silent")]),
+            [Level::Ok, Level::Wrong]
+        );
+    }
+
+    #[test]
+    fn reports_what_the_set_up_has_cost_the_host() {
+        assert_eq!(levels(|answer| answer.has_upstream = false), [Level::Wrong]);
+        assert_eq!(levels(|answer| answer.error = "timed out".into()), [Level::Wrong]);
+        assert_eq!(levels(|answer| (answer.error, answer.is_host_set_up) = ("timed out".into(), false)), []);
+        assert_eq!(levels(|answer| answer.other_sites = vec![OtherSiteServer::default()]), [Level::Wrong]);
+        assert_eq!(levels(|answer| answer.hidden_names = vec![HiddenName::default()]), [Level::Warn]);
+    }
+}
