@@ -11,15 +11,18 @@ PORTABLE := deploy/build/portable.sh
 # Crates that must also build alone, without the features that the rest of the workspace enables.
 STANDALONE := proto kube server-machine server-dns agent-plan
 PROFILE ?= release
+ARCHES ?= x86_64 aarch64
 PROGRAM := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/fairlead
 WITH_BASELINE := $(if $(BASELINE),--baseline $(BASELINE))
-CONTROL_PLANE_BENCH := deploy/bench/control_plane/bench_control_plane.py $(FAIRLEAD) $(TARGET)/release/examples $(WITH_BASELINE)
+# Runs a Python module of this checkout, without leaving bytecode in it.
+MODULE := python3 -B -m
+CONTROL_PLANE_BENCH := $(MODULE) deploy.bench.control_plane $(FAIRLEAD) $(TARGET)/release/examples $(WITH_BASELINE)
 # Tests and benchmarks reuse ports, so they must not remember each other's servers.
 export FAIRLEAD_MEMBER_CACHE := off
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test check test-deploy test-dns test-failover test-hosts test-tools test-ui record-differential fuzz build deb \
-	tarball test-package bench bench-programs bench-control-plane bench-kubernetes bench-growth bench-store bench-dataplane bench-dns \
+	tarball dist docs test-api test-package bench bench-programs bench-control-plane bench-kubernetes bench-growth bench-store bench-dataplane bench-dns \
 	bench-failover bench-pods bench-ui jepsen jepsen-smoke lint lint-rust lint-other rocksdb clean
 
 help: ## list the targets
@@ -50,32 +53,32 @@ test-deploy: ## test the Ansible collection on Debian hosts under load (needs ro
 test-hosts: ## test each data plane with Docker, Podman, firewalls and unusual networks (needs root; SHORT=1, PROFILE=dev, ONLY=ufw, MODES=ipvs)
 	@$(PREPARE) build run vm host-profiles $(if $(SHORT),,qemu)
 	@$(BUILD) $(PROFILE)
-	@deploy/test/hosts/run.py $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY)) $(if $(MODES),--modes $(MODES))
+	@$(MODULE) deploy.test.hosts $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY)) $(if $(MODES),--modes $(MODES))
 
 test-dns: ## test DNS with glibc, musl, nginx, HAProxy, systemd-resolved, Docker and Podman (needs root; PROFILE=dev, ONLY=musl)
 	@$(PREPARE) build run host-profiles dns-clients
 	@$(BUILD) $(PROFILE)
-	@deploy/test/dns/run.py $(PROGRAM) $(if $(ONLY),--only $(ONLY))
+	@$(MODULE) deploy.test.dns $(PROGRAM) $(if $(ONLY),--only $(ONLY))
 
 test-tools: ## test Helm, Traefik, kube-proxy and other tools, and the recipes (needs root; SHORT=1, PROFILE=dev, ONLY=traefik)
 	@$(PREPARE) build run tools $(if $(if $(ONLY),,$(SHORT)),,databases host-profiles)
 	@$(BUILD) $(PROFILE)
-	@deploy/test/tools/run.py $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY))
+	@$(MODULE) deploy.test.tools $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY))
 
 test-failover: ## test dead hosts, dead backends and LoadBalancer addresses (needs root; SHORT=1, PROFILE=dev, ONLY=drain, MODES=ipvs, SEEDS=1-200, JOBS=4)
 	@$(PREPARE) build run vm hosts failover
 	@$(BUILD) $(PROFILE)
-	@deploy/test/failover/run.py $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY)) $(if $(MODES),--modes $(MODES)) \
+	@$(MODULE) deploy.test.failover $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY)) $(if $(MODES),--modes $(MODES)) \
 		$(if $(SEEDS),--seeds $(SEEDS)) $(if $(JOBS),--jobs $(JOBS))
 
 test-ui: ## test `fairlead ui` in headless Chromium against a real cluster (needs root; PROFILE=dev, ONLY=outages, SCREENSHOTS=DIR)
 	@$(PREPARE) build run browser
 	@$(BUILD) $(PROFILE)
-	@deploy/test/ui/run.py $(PROGRAM) $(if $(ONLY),--only $(ONLY)) $(if $(SCREENSHOTS),--screenshots $(SCREENSHOTS))
+	@$(MODULE) deploy.test.ui $(PROGRAM) $(if $(ONLY),--only $(ONLY)) $(if $(SCREENSHOTS),--screenshots $(SCREENSHOTS))
 
 record-differential: ## record kube-apiserver's answers for the differential test (ONLY selects modules of cli/tests/differential/cases)
 	@$(PREPARE) differential
-	@prefix=$$(deploy/build/conda.sh kubernetes) && python3 -B cli/tests/differential/run.py record "$$prefix/bin" $(ONLY)
+	@prefix=$$(deploy/build/conda.sh kubernetes) && $(MODULE) cli.tests.differential record "$$prefix/bin" $(ONLY)
 
 fuzz: ## fuzz every parser of external input for SECONDS=60 each (server/tests/fuzz/README.md)
 	@$(PREPARE) build
@@ -94,8 +97,22 @@ tarball: build ## build the release tarball in target/dist
 	@$(PREPARE) deb
 	@deploy/build/tarball.sh $(FAIRLEAD) $(TARGET)/dist
 
-test-package: ## test package install, upgrade, removal and purge in a Debian container (needs root; PROFILE=dev builds faster)
-	@$(PREPARE) build run units deb package
+dist: ## build the tarball, .deb, .rpm, OCI archive, SBOM and checksums in target/dist (ARCHES=x86_64 or aarch64 builds only one)
+	@$(PREPARE) build deb dist
+	@for arch in $(ARCHES); do ARCH=$$arch $(BUILD) release || exit; done
+	@deploy/build/dist.sh $(TARGET)/dist \
+		$(foreach arch,$(ARCHES),$(if $(filter $(shell uname -m),$(arch)),$(FAIRLEAD),$(TARGET)/$(arch)-unknown-linux-gnu/release/fairlead))
+
+docs: ## render the manual in target/manual and the Rust API in target/doc; warnings and broken links are errors
+	@$(PREPARE) build
+	@deploy/build/docs.sh
+
+test-api: ## compare the Rust API with the releases' by cargo-semver-checks, and find needless exports
+	@$(PREPARE) build
+	@deploy/build/api.sh check
+
+test-package: ## test the .deb and the .rpm in a Debian container, and the OCI image (needs root; PROFILE=dev builds faster)
+	@$(PREPARE) build run units deb dist package
 	@deploy/test/units.sh
 	$(PORTABLE) cargo build --profile $(PROFILE) --locked --package fairlead
 	@deploy/test/package.sh $(PROGRAM)
@@ -103,7 +120,7 @@ test-package: ## test package install, upgrade, removal and purge in a Debian co
 bench: bench-programs ## run bench-control-plane, DNS latency and bench-store (needs root; BASELINE=BINARY flags what is 10% worse)
 	@$(PREPARE) bench-dns
 	@status=0; $(CONTROL_PLANE_BENCH) --results $(TARGET)/bench.json $(ARGS) || status=1; \
-		deploy/bench/dns/bench_dns.py $(FAIRLEAD) $(WITH_BASELINE) --rows linearizable,cpu-linearizable || status=1; \
+		$(MODULE) deploy.bench.dns $(FAIRLEAD) $(WITH_BASELINE) --rows linearizable,cpu-linearizable || status=1; \
 		deploy/bench/bench.sh $(FAIRLEAD) $(TARGET)/release/examples && exit $$status
 
 bench-control-plane: bench-programs ## benchmark against Kubernetes and etcd, growth, the data path and real nodes (needs root; ARGS='--rows grpc')
@@ -111,7 +128,7 @@ bench-control-plane: bench-programs ## benchmark against Kubernetes and etcd, gr
 
 bench-kubernetes: bench-programs ## benchmark writes, readiness to connection and memory against Kubernetes (needs root; CHART=1 redraws the README's chart)
 	@$(CONTROL_PLANE_BENCH) --rows kubernetes --results $(TARGET)/bench.json $(ARGS)
-	$(if $(CHART),deploy/bench/control_plane/chart.py $(TARGET)/bench.json docs/images/kubernetes.svg)
+	$(if $(CHART),$(MODULE) deploy.bench.control_plane.chart $(TARGET)/bench.json docs/images/kubernetes.svg)
 
 bench-growth: bench-programs ## benchmark large Services, and each dimension at ten times its usual size (needs root; ARGS='--rows ports')
 	@$(CONTROL_PLANE_BENCH) --rows growth $(ARGS)
@@ -134,22 +151,22 @@ bench-dataplane: ## benchmark rule updates in each data plane with 1,000 to 45,0
 bench-dns: ## benchmark DNS against CoreDNS and Knot (needs root; ARGS='--rows local --rounds 1' shortens it)
 	@$(PREPARE) build run bench-dns
 	@$(BUILD) release
-	@deploy/bench/dns/bench_dns.py $(FAIRLEAD) $(WITH_BASELINE) $(ARGS)
+	@$(MODULE) deploy.bench.dns $(FAIRLEAD) $(WITH_BASELINE) $(ARGS)
 
 bench-failover: ## benchmark failover and database switchovers against HAProxy and keepalived (needs root; ARGS='--rows link --rounds 1' shortens it)
 	@$(PREPARE) build run bench-failover databases
 	@$(BUILD) release
-	@deploy/bench/failover/bench_failover.py $(FAIRLEAD) $(ARGS)
+	@$(MODULE) deploy.bench.failover $(FAIRLEAD) $(ARGS)
 
 bench-pods: ## benchmark the pod network against hand-made routes and Swarm's overlay (needs root; PROFILE=dev builds faster)
 	@$(PREPARE) build run host-profiles bench-pods
 	@$(BUILD) $(PROFILE)
-	@deploy/test/hosts/bench_pods.py $(PROGRAM) --modes $(or $(MODES),nftables) --jobs 1
+	@$(MODULE) deploy.test.hosts.bench_pods $(PROGRAM) --modes $(or $(MODES),nftables) --jobs 1
 
 bench-ui: ## benchmark the first view and live updates of `fairlead ui` in headless Chromium (needs root)
 	@$(PREPARE) build run browser
 	@$(BUILD) release
-	@deploy/bench/ui/bench_ui.py $(FAIRLEAD) $(ARGS)
+	@$(MODULE) deploy.bench.ui $(FAIRLEAD) $(ARGS)
 
 jepsen: ## run the fault-injection scenarios and mutants (needs root; PROFILE=dev builds faster; FULL=1 takes hours)
 	@$(PREPARE) build run jepsen
@@ -166,12 +183,13 @@ lint: ## run rustfmt, script linters, clippy, licence checks and ansible-lint
 
 # Clippy checks one crate after another, which leaves a CPU for the other linters.
 lint-rust:
-	@MAKEFLAGS= $(STAGE) clippy cargo clippy --workspace --all-targets --locked -- -D warnings
+	@MAKEFLAGS= $(STAGE) clippy cargo clippy --workspace --all-targets --locked -- -D warnings --cfg without_compat
 	@MAKEFLAGS= $(STAGE) "crates without RocksDB" cargo check --all-targets --locked $(addprefix --package fairlead-,$(STANDALONE))
 
 lint-other:
 	@$(STAGE) rustfmt cargo fmt --all --check
 	@$(STAGE) "script linters" deploy/build/lint-scripts.sh
+	@$(STAGE) actionlint "$$(deploy/build/conda.sh actionlint)/bin/actionlint"
 	@$(STAGE) cargo-deny deploy/build/deny.sh
 	@$(STAGE) ansible-lint deploy/build/ansible-lint.sh
 	@$(STAGE) "ansible settings" deploy/test/ansible_settings.sh

@@ -10,28 +10,26 @@ program=$1 output=$2
 [ -x "$program" ] || { echo "deb.sh: there is no program $program: build it first (make build)" >&2; exit 1; }
 [ -n "${DEVELOPMENT:-}" ] || deploy/build/check-portable.sh "$program"
 version=${3:-$(sed -n '/^\[workspace.package\]/,/^$/s/^version = "\(.*\)"/\1/p' Cargo.toml)-1}
-architecture=$(dpkg --print-architecture)
-# Its time is that of the sources.
-SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2> /dev/null || stat -c %Y CHANGELOG.md)}
-export SOURCE_DATE_EPOCH
+. deploy/build/program.sh
+architecture=$debian_arch maintainer="Fairlead maintainers <${DEBEMAIL:-maintainers@fairlead.invalid}>"
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 umask 022
 made=$work/made root=$work/root
 mkdir -p "$made/completion" "$root/DEBIAN" "$work/debian"
 
-strip --strip-unneeded -o "$made/fairlead" "$program"
-"$program" man "$made/man1"
-"$program" completion bash > "$made/completion/fairlead"
-"$program" completion zsh > "$made/completion/_fairlead"
-"$program" completion fish > "$made/completion/fairlead.fish"
-deploy/build/sbom.py "${version%-*}" > "$made/sbom.cdx.json"
+strip_program "$made/fairlead"
+run_program man "$made/man1"
+run_program completion bash > "$made/completion/fairlead"
+run_program completion zsh > "$made/completion/_fairlead"
+run_program completion fish > "$made/completion/fairlead.fish"
+print_sbom "${version%-*}" > "$made/sbom.cdx.json"
 cat > "$made/changelog" <<EOF
 fairlead ($version) stable; urgency=medium
 
   * What changed is in changelog.gz beside this file.
 
- -- Fairlead maintainers <maintainers@fairlead.io>  $(LC_ALL=C date -u -R -d "@$SOURCE_DATE_EPOCH")
+ -- $maintainer  $(LC_ALL=C date -u -R -d "@$SOURCE_DATE_EPOCH")
 EOF
 
 while read -r source place mode; do
@@ -49,10 +47,11 @@ gzip -9n "$root"/usr/share/man/man1/*.1 "$root"/usr/share/doc/fairlead/{changelo
 touch "$work/debian/control"
 libraries=libc6 compression=(-Zgzip -z1)
 [ -n "${DEVELOPMENT:-}" ] || compression=(-Zxz)
-[ -n "${DEVELOPMENT:-}" ] || libraries=$(cd "$work" && dpkg-shlibdeps -O "$root/usr/bin/fairlead" 2> "$work/said" | sed -n 's/^shlibs:Depends=//p')
+! is_self_contained || libraries="libc6 (>= $(required_glibc))"
+[ -n "${DEVELOPMENT:-}" ] || is_self_contained || libraries=$(cd "$work" && dpkg-shlibdeps -O "$root/usr/bin/fairlead" 2> "$work/said" | sed -n 's/^shlibs:Depends=//p')
 [ -n "$libraries" ] || { cat "$work/said" >&2; echo "deb.sh: which libraries it needs can't be told" >&2; exit 1; }
 sed -e "s/@VERSION@/$version/; s/@ARCHITECTURE@/$architecture/; s/@SIZE@/$(du -sk "$root" | cut -f1)/" \
-  -e "s/@SHARED_LIBRARIES@/$libraries/" deploy/package/control > "$root/DEBIAN/control"
+  -e "s/@SHARED_LIBRARIES@/$libraries/; s/@MAINTAINER@/$maintainer/" deploy/package/control > "$root/DEBIAN/control"
 install -m 755 -t "$root/DEBIAN" deploy/package/{preinst,postinst,prerm,postrm}
 (cd "$root" && find etc -type f -printf '/%p\n' | LC_ALL=C sort) > "$root/DEBIAN/conffiles"
 (cd "$root" && find usr -type f -print0 | LC_ALL=C sort -z | xargs -0 md5sum) > "$root/DEBIAN/md5sums"

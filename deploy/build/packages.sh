@@ -3,7 +3,7 @@
 # daemon is started, now or at the next boot: a policy-rc.d refuses starts for the time of the install (an own one of
 # the machine is left as it is), and what the packages enabled is disabled again.
 # Usage: packages.sh PURPOSE…    build: to compile · run: what an agent calls · vm: a kernel with IPVS · kubectl: to fetch it ·
-# units · deb · package: a host to try it on · hosts: containers that are Debian hosts, and what drives them · lint: what holds the
+# units · deb · dist · package: a host to try it on · hosts: containers that are Debian hosts, and what drives them · lint: what holds the
 # Ansible collection to its rules · demo · test · jepsen · bench · bench-dns · bench-failover · failover · ci ·
 # host-profiles: the container engines and firewalls of `make test-hosts` · dns-clients: the programs of `make test-dns` ·
 # tools: the clients and backends of `make test-tools` · differential: to run kube-apiserver · browser: to test `fairlead ui` ·
@@ -16,7 +16,8 @@ for purpose in "$@"; do
     run) packages+=(iproute2 iptables nftables) ;;
     units) packages+=(systemd) ;;
     deb) packages+=(binutils dpkg-dev python3-minimal) ;;
-    package) packages+=(mmdebstrap systemd-container lintian bind9-dnsutils) ;;
+    dist) packages+=(debian-archive-keyring iproute2 qemu-user-static rpm umoci util-linux) ;;
+    package) packages+=(mmdebstrap systemd-container lintian bind9-dnsutils podman runc) ;;
     vm) packages+=(user-mode-linux kmod ipset ipvsadm gcc) ;;
     qemu) packages+=(qemu-system-x86 busybox-static conntrack cpio kmod debian-archive-keyring) ;;
     bench-pods) packages+=(iperf3) ;;

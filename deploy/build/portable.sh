@@ -1,20 +1,25 @@
 #!/usr/bin/env bash
-# Runs a cargo command so that its programs start on any x86-64 Linux with glibc 2.28: they are linked against that glibc, and
+# Runs a cargo command so that its programs start on any Linux with glibc 2.28: they are linked against that glibc, and
 # contain RocksDB, libstdc++ and libgcc. Releases and benchmarks are built this way.
-# Usage: portable.sh COMMAND…
+# Usage: [ARCH=x86_64|aarch64] portable.sh COMMAND…
 #
-# On another architecture, or with FAIRLEAD_TOOLCHAIN=system, the machine's compiler is used, and the program needs that
-# machine's libraries.
+# The pinned compilers run on x86-64. On another machine, or with FAIRLEAD_TOOLCHAIN=system, the machine's compiler is used,
+# and the program needs that machine's libraries.
 set -euo pipefail
 here=$(dirname "$(realpath "$0")")
-if [ "$(uname -m)" != x86_64 ] || [ "${FAIRLEAD_TOOLCHAIN:-}" = system ]; then
+host=$(uname -m)
+arch=${ARCH:-$host}
+if [ "$arch" = "$host" ] && { [ "$host" != x86_64 ] || [ "${FAIRLEAD_TOOLCHAIN:-}" = system ]; }; then
   exec "$here/rocksdb.sh" source "$@"
 fi
-prefix=$("$here/conda.sh" gcc-x86_64) || {
+[ -f "$here/conda/gcc-$arch.txt" ] || { echo "portable.sh: ARCH=$arch: choose x86_64 or aarch64" >&2; exit 2; }
+prefix=$("$here/conda.sh" "gcc-$arch") || {
   echo "portable.sh: the compiler is not available. FAIRLEAD_TOOLCHAIN=system builds for this machine only." >&2
   exit 1
 }
-tools=$prefix/bin/x86_64-conda-linux-gnu
+tools=$prefix/bin/$arch-conda-linux-gnu
+triple=$arch-unknown-linux-gnu
+suffix=${triple//-/_}
 
 if [ ! -f "$prefix/static/libgcc_s.a" ]; then
   # This GCC would write its own directory into every program as RPATH.
@@ -25,9 +30,18 @@ if [ ! -f "$prefix/static/libgcc_s.a" ]; then
   echo 'INPUT(-lgcc_eh -lgcc)' > "$prefix/static/libgcc_s.a"
 fi
 
-suffix=x86_64_unknown_linux_gnu
 export "CC_$suffix=$tools-gcc" "CXX_$suffix=$tools-g++" "AR_$suffix=$tools-ar" "CARGO_TARGET_${suffix^^}_LINKER=$tools-gcc"
 export RUSTFLAGS="${RUSTFLAGS:+$RUSTFLAGS }-L native=$prefix/static"
 FAIRLEAD_COMPILER=gcc$("$tools-gcc" -dumpversion)-glibc2.28
 export FAIRLEAD_COMPILER
+if [ "$arch" != "$host" ]; then
+  export CARGO_BUILD_TARGET=$triple "BINDGEN_EXTRA_CLANG_ARGS_$suffix=--sysroot=$prefix/$arch-conda-linux-gnu/sysroot"
+  # jemalloc aborts on pages larger than it was built for, and arm64 kernels use up to 64 KiB.
+  export "${suffix^^}_JEMALLOC_SYS_WITH_LG_PAGE=16"
+  if [ ! -d "$(rustc --print target-libdir --target "$triple")" ]; then
+    echo "portable.sh: compiling Rust's standard library with an unstable flag. For a release, run: rustup target add $triple" >&2
+    PATH=$("$here/conda.sh" rust-src)/bin:$PATH
+    export RUSTC_BOOTSTRAP=1 CARGO_UNSTABLE_BUILD_STD=std
+  fi
+fi
 exec "$here/rocksdb.sh" source "$@"

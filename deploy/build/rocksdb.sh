@@ -12,10 +12,11 @@ top=$(cd "$(dirname "$0")/../.." && pwd)
 cache=${FAIRLEAD_CACHE:-$HOME/.cache/fairlead}
 version=$(awk '/^name = "librocksdb-sys"/ {getline; gsub(/"/, "", $3); print $3}' "$top/Cargo.lock")
 [ -n "$version" ] || { echo "rocksdb.sh: librocksdb-sys is not in Cargo.lock" >&2; exit 1; }
-# The flags and the compiler of portable.sh are part of the name: each makes another archive. x86-64-v2 gives the CRC32 instruction.
+# The flags, and the target and compiler that portable.sh chose, are part of the name: each makes another archive.
+# x86-64-v2 gives the CRC32 instruction.
 flags=""
-[ "$(uname -m)" = x86_64 ] && flags="-Ctarget-cpu=x86-64-v2"
-dir="$cache/rocksdb-$version-O2${flags:+-v2}${FAIRLEAD_COMPILER:+-$FAIRLEAD_COMPILER}"
+[[ ${CARGO_BUILD_TARGET:-$(uname -m)} != x86_64* ]] || flags="-Ctarget-cpu=x86-64-v2"
+dir="$cache/rocksdb-$version-O2${flags:+-v2}${CARGO_BUILD_TARGET:+-$CARGO_BUILD_TARGET}${FAIRLEAD_COMPILER:+-$FAIRLEAD_COMPILER}"
 if [ "${1:-}" = print-dir ]; then echo "$dir"; exit 0; fi
 
 # Cargo prints nothing while a build script runs, so count the object files every 30 seconds.
@@ -62,7 +63,7 @@ TOML
   report_progress "$build" "$work/target"
   wait "$build"
   trap 'rm -rf "$work"' EXIT
-  built=$(find "$work/target/release/build" -name librocksdb.a | head -n 1)
+  built=$(find "$work/target" -name librocksdb.a | head -n 1)
   [ -n "$built" ] || { echo "rocksdb.sh: cargo built no librocksdb.a" >&2; exit 1; }
   mkdir -p "$dir"
   cp "$built" "$dir/librocksdb.a.partial"

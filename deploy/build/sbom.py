@@ -2,7 +2,7 @@
 """Writes what the program is made of, as CycloneDX 1.5 (JSON): every crate that is linked into `fairlead`, with its licence and
 the hash of Cargo.lock, and the C and C++ libraries that some crates carry. Crates of tests and of the build are not in it.
 
-Usage: sbom.py VERSION > FILE    in the workspace; SOURCE_DATE_EPOCH is its time
+Usage: sbom.py VERSION [TARGET [GCC]] > FILE    in the workspace; SOURCE_DATE_EPOCH is its time; GCC: the version whose libraries it links
 """
 
 import datetime
@@ -13,7 +13,7 @@ import sys
 import tomllib
 import uuid
 
-TARGET = "x86_64-unknown-linux-gnu"
+TARGET = sys.argv[2] if len(sys.argv) > 2 else "x86_64-unknown-linux-gnu"
 # What a crate carries beside its own code; its version is in the crate's, after the +.
 CARRIED = {
     "librocksdb-sys": ("rocksdb", "GPL-2.0-only OR Apache-2.0", lambda meta: meta),
@@ -26,6 +26,10 @@ def linked(metadata):
     """Ids of the packages that the program links, and of what each of them does."""
     nodes = {node["id"]: node for node in metadata["resolve"]["nodes"]}
     root = next(p["id"] for p in metadata["packages"] if p["name"] == "fairlead" and p["id"] in metadata["workspace_members"])
+    # The metadata has the optional dependencies that the workspace's tests enable, too.
+    command = ["cargo", "tree", "--locked", "--package", "fairlead", "--edges", "normal", "--target", TARGET, "--prefix", "none"]
+    tree = {tuple(line.split()[:2]) for line in subprocess.check_output(command, text=True).splitlines()}
+    used = {p["id"] for p in metadata["packages"] if (p["name"], "v" + p["version"]) in tree}
     edges, todo = {}, [root]
     while todo:
         one = todo.pop()
@@ -33,7 +37,7 @@ def linked(metadata):
             continue
         # kind None: neither dev nor build.
         edges[one] = sorted(
-            dep["pkg"] for dep in nodes[one]["deps"] if any(kind["kind"] is None for kind in dep["dep_kinds"])
+            dep["pkg"] for dep in nodes[one]["deps"] if dep["pkg"] in used and any(kind["kind"] is None for kind in dep["dep_kinds"])
         )
         todo += edges[one]
     return root, edges
@@ -98,13 +102,22 @@ def main():
             )
             next(d for d in depends if d["ref"] == one["bom-ref"])["dependsOn"].append(ref)
             depends.append({"ref": ref, "dependsOn": []})
+    runtimes = [("rust-std", subprocess.check_output(["rustc", "--version"], text=True).split()[1], "MIT OR Apache-2.0")]
+    for gcc in sys.argv[3:]:
+        runtimes += [(name, gcc, "GPL-3.0-or-later WITH GCC-exception-3.1") for name in ("libgcc", "libstdc++")]
+    for name, version, licence in runtimes:
+        ref = f"pkg:generic/{name.replace('+', '%2B')}@{version}"
+        fields = {"type": "library", "bom-ref": ref, "name": name, "version": version, "scope": "required", "purl": ref}
+        carried.append(fields | {"licenses": [{"expression": licence}]})
+        next(d for d in depends if d["ref"] == own["bom-ref"])["dependsOn"].append(ref)
+        depends.append({"ref": ref, "dependsOn": []})
     epoch = int(os.environ.get("SOURCE_DATE_EPOCH", "0"))
     time = datetime.datetime.fromtimestamp(epoch, datetime.timezone.utc)
     bom = {
         "$schema": "http://cyclonedx.org/schema/bom-1.5.schema.json",
         "bomFormat": "CycloneDX",
         "specVersion": "1.5",
-        "serialNumber": f"urn:uuid:{uuid.uuid5(uuid.NAMESPACE_URL, release + text.decode())}",
+        "serialNumber": f"urn:uuid:{uuid.uuid5(uuid.NAMESPACE_URL, release + TARGET + text.decode())}",
         "version": 1,
         "metadata": {"timestamp": time.strftime("%Y-%m-%dT%H:%M:%SZ"), "component": own},
         "components": sorted(list(made.values()) + carried, key=lambda one: one["bom-ref"]),

@@ -8,17 +8,17 @@ program=$(realpath -m "${1:?$usage}") output=$(realpath -m "${2:?$usage}")
 cd "$(dirname "$0")/../.."
 [ -x "$program" ] || { echo "tarball.sh: $program does not exist: run 'make build'" >&2; exit 1; }
 deploy/build/check-portable.sh "$program"
-version=$("$program" --version)
+# shellcheck source=program.sh
+. deploy/build/program.sh
+version=$(run_program --version)
 version=${version##* }
-name=fairlead-$version-linux-$(uname -m)
-SOURCE_DATE_EPOCH=${SOURCE_DATE_EPOCH:-$(git log -1 --format=%ct 2> /dev/null || stat -c %Y CHANGELOG.md)}
-export SOURCE_DATE_EPOCH
+name=fairlead-$version-linux-$arch
 work=$(mktemp -d)
 trap 'rm -rf "$work"' EXIT
 mkdir -p "$work/$name" "$output"
-strip --strip-unneeded -o "$work/$name/fairlead" "$program"
-deploy/build/sbom.py "$version" > "$work/$name/sbom.cdx.json"
-cp -r --parents LICENSE README.md CHANGELOG.md docs deploy/{README.md,examples,observability,systemd} "$work/$name"
+strip_program "$work/$name/fairlead"
+print_sbom "$version" > "$work/$name/sbom.cdx.json"
+cp -r --parents LICENSE README.md CHANGELOG.md SECURITY.md docs deploy/{README.md,examples,observability,systemd} "$work/$name"
 tar --create --directory "$work" --sort=name --mtime="@$SOURCE_DATE_EPOCH" --owner=0 --group=0 --numeric-owner \
   --mode=u=rwX,go=rX "$name" | gzip -9n > "$output/$name.tar.gz"
 (cd "$output" && sha256sum "$name.tar.gz" > "$name.tar.gz.sha256")

@@ -2,7 +2,7 @@
 # Unpacks packages of a Debian release, with all that they depend on, into the cache. Prints the directory, whose
 # subdirectory `root` has the files. A cached copy is reused; delete the directory to fetch the current versions.
 # apt verifies the archive's signature, with its own sources and state: nothing is installed and the system's apt is unchanged.
-# DEBIAN_MIRROR selects the archive.
+# Its subdirectory `status.d` has their control files. DEBIAN_MIRROR selects the archive, and DEBIAN_ARCH the architecture.
 # Usage: unpack-suite.sh NAME SUITE PACKAGE…    for example: engines unstable docker.io podman
 set -euo pipefail
 [ $# -ge 3 ] || { sed -n 's/^# Usage/usage/p' "$0" >&2; exit 2; }
@@ -16,7 +16,7 @@ if [ ! -d "$directory/root" ]; then
   echo "unpack-suite.sh: fetching $* from Debian $suite into $directory" >&2
   work=$(mktemp -d "$cache/.fetch-XXXXXX")
   trap 'rm -rf "$work"' EXIT
-  mkdir -p "$work"/{lists/partial,archives/partial,empty,result}
+  mkdir -p "$work"/{lists/partial,archives/partial,empty,result/status.d}
   : > "$work/status"
   echo "deb [signed-by=/usr/share/keyrings/debian-archive-keyring.gpg] ${DEBIAN_MIRROR:-http://deb.debian.org/debian} $suite main" \
     > "$work/sources.list"
@@ -31,6 +31,8 @@ Dir::State "$work";
 Dir::State::status "$work/status";
 Dir::Cache "$work";
 Dir::Log "$work";
+#clear APT::Architectures;
+APT::Architecture "${DEBIAN_ARCH:-$(dpkg --print-architecture)}";
 Acquire::Languages "none";
 Acquire::Retries "3";
 APT::Default-Release "";
@@ -38,7 +40,10 @@ APT::Sandbox::User "$(id -un)";
 CONF
   apt-get -c "$work/apt.conf" -qq --error-on=any update >&2
   apt-get -c "$work/apt.conf" -qq install -y --download-only --no-install-recommends "$@" >&2
-  for package in "$work"/archives/*.deb; do dpkg-deb -x "$package" "$work/result/root"; done
+  for package in "$work"/archives/*.deb; do
+    dpkg-deb -x "$package" "$work/result/root"
+    dpkg-deb --field "$package" > "$work/result/status.d/$(dpkg-deb --field "$package" Package)"
+  done
   rm -rf "$directory"
   mv "$work/result" "$directory"
 fi

@@ -16,6 +16,7 @@ hierarchies() { local one; for one in systemd unified memory pids cpu; do [ ! -d
 # What ends is the container and what runs in its namespace, by number.
 down() {
   [ -z "$pid" ] || kill -9 "$pid" $leader 2> /dev/null || true
+  [ ! -d "$run/podman" ] || podman_outside rm --all --force --time 0 > /dev/null 2>&1 || true
   for _ in $(seq 100); do
     ip netns pids $name 2> /dev/null | xargs -r kill -9 2> /dev/null || true
     [ -n "$(ip netns pids $name 2> /dev/null)" ] || break
@@ -79,7 +80,7 @@ sys.exit(f'{missing=} {unknown=} {unlicensed=}' if missing or unknown or unlicen
 "
 
 echo "package.sh: a Debian"
-packages=systemd,systemd-sysv,dbus,init-system-helpers,passwd,iproute2,iptables,nftables,procps,libstdc++6,bash-completion
+packages=systemd,systemd-sysv,dbus,init-system-helpers,passwd,iproute2,iptables,nftables,procps,libstdc++6,bash-completion,rpm
 root=$cache/debian-root-$(printf '%s' "$packages" | sha256sum | cut -c1-12)
 if [ ! -d "$root" ]; then
   echo "package.sh: making a Debian root (mmdebstrap, two minutes, once)"
@@ -248,6 +249,10 @@ expect "it is purged" inside dpkg -P fairlead
 expect "no user is left" sh_in '! getent passwd fairlead && ! getent passwd fairlead-agent && ! getent group fairlead && ! getent group fairlead-agent'
 expect "no file is left" sh_in 'left=$(find / -xdev -iname "*fairlead*" -not -path "/proc/*" -not -path "/sys/*" -not -path "/root/.cache/*"; find / -xdev \( -nouser -o -nogroup \) -not -path "/proc/*"); echo "$left"; [ -z "$left" ]'
 expect "no unit is left" sh_in '[ -z "$(systemctl list-units --all --no-legend "fairlead*")" ]'
+
+. deploy/test/package_formats.sh
+test_rpm
+test_image
 
 echo "package.sh: $held hold, $failed fail"
 [ "$failed" = 0 ]

@@ -3,6 +3,7 @@
 
 mod dependencies;
 mod documents;
+mod install;
 mod mistakes;
 mod setup;
 mod sources;

@@ -1,0 +1,107 @@
+#!/bin/sh
+# Installs the fairlead binary from the files of a release, after verifying its checksum. It starts nothing.
+set -eu
+
+usage() {
+  cat << 'TEXT'
+usage: install.sh [--bin-dir DIRECTORY] SOURCE
+
+SOURCE is a directory, or an http(s) URL of one, with SHA256SUMS and the tarballs of a release.
+The binary goes to /usr/bin, where the systemd units expect it, unless --bin-dir names another directory.
+TEXT
+}
+
+fail() {
+  echo "install.sh: $*" >&2
+  exit 1
+}
+
+has() { command -v "$1" > /dev/null; }
+
+# Copies the file $1 of the release into the working directory.
+fetch() {
+  case $source in
+    http://* | https://*)
+      if has curl; then
+        # A redirect may not lead from HTTPS to HTTP.
+        curl --fail --silent --show-error --location --globoff --proto-redir "=https,${source%%:*}" --connect-timeout 30 \
+          --speed-limit 1 --speed-time 60 --output "$work/$1" "$source/$1"
+      elif has wget; then
+        wget -q -T 60 -t 2 -O "$work/$1" "$source/$1"
+      else
+        fail "curl or wget is needed to download from $source"
+      fi
+      ;;
+    *) cp -- "$source/$1" "$work/$1" ;;
+  esac || fail "cannot get $source/$1"
+}
+
+refuse_packaged_binary() {
+  if has dpkg-query && dpkg-query --search "$1" > /dev/null 2>&1 || { has rpm && rpm -qf "$1" > /dev/null 2>&1; }; then
+    fail "$1 belongs to a package; upgrade that package instead, or pass --bin-dir"
+  fi
+}
+
+main() {
+  bin_dir=/usr/bin source="" work="" new=""
+  while [ $# -gt 0 ]; do
+    case $1 in
+      -h | --help) usage && exit ;;
+      --bin-dir)
+        [ -n "${2:-}" ] || fail "--bin-dir needs a directory"
+        bin_dir=$2
+        shift
+        ;;
+      -*) fail "unknown option $1; see --help" ;;
+      *)
+        [ -z "$source" ] || fail "only one SOURCE is allowed"
+        source=$1
+        ;;
+    esac
+    shift
+  done
+  [ -n "$source" ] || { usage >&2 && exit 2; }
+  [ "$source" = / ] || source=${source%/}
+  case "$(uname -s) $(uname -m)" in
+    "Linux x86_64") arch=x86_64 ;;
+    "Linux aarch64" | "Linux arm64") arch=aarch64 ;;
+    *) fail "there is no build for $(uname -s) on $(uname -m)" ;;
+  esac
+  mkdir -p -- "$bin_dir" 2> /dev/null || true
+  [ -w "$bin_dir" ] || fail "cannot write to $bin_dir; run as root, or pass --bin-dir"
+  # Package managers know /usr/bin, to which /bin may be a link.
+  bin_dir=$(CDPATH='' cd -P -- "$bin_dir" && pwd)
+  [ ! -d "$bin_dir/fairlead" ] || fail "$bin_dir/fairlead is a directory"
+  refuse_packaged_binary "$bin_dir/fairlead"
+
+  trap 'rm -rf "$work" "$new"' EXIT
+  trap 'exit 1' HUP INT TERM
+  work=$(mktemp -d)
+  fetch SHA256SUMS
+  tr -d '\r' < "$work/SHA256SUMS" | grep -E "^[0-9a-f]{64} [ *]fairlead-[0-9A-Za-z.+-]+-linux-$arch\.tar\.gz$" > "$work/sum" ||
+    fail "$source/SHA256SUMS lists no tarball for $arch"
+  [ "$(wc -l < "$work/sum")" -eq 1 ] || fail "$source/SHA256SUMS lists several tarballs for $arch"
+  tarball=$(cut -c 67- "$work/sum")
+  fetch "$tarball"
+  has sha256sum || fail "sha256sum is needed to verify $tarball"
+  [ "$(sha256sum < "$work/$tarball" | cut -c -64)" = "$(cut -c -64 "$work/sum")" ] ||
+    fail "$tarball does not match its checksum in SHA256SUMS; nothing was installed"
+
+  # Next to its destination, so that the rename is atomic and works while the old binary runs.
+  new=$(mktemp "$bin_dir/.fairlead.XXXXXX")
+  tar -xzOf "$work/$tarball" "${tarball%.tar.gz}/fairlead" > "$new" || fail "cannot unpack $tarball into $bin_dir"
+  chmod 755 "$new"
+  version=$("$new" --version) ||
+    fail "the binary does not run here; it needs glibc 2.28 or later, and a directory without noexec. Nothing was installed."
+  sync "$new"
+  mv -f "$new" "$bin_dir/fairlead"
+  if has restorecon; then restorecon "$bin_dir/fairlead" || true; fi
+  echo "Installed $version as $bin_dir/fairlead."
+  if [ "$arch" = x86_64 ] && ! grep -qw sse4_2 /proc/cpuinfo; then
+    echo "Warning: a server needs an x86-64-v2 CPU, and this one lacks SSE 4.2. In a virtual machine, change the CPU type." >&2
+  fi
+  echo "Create a cluster with 'fairlead init', or restart the units of an existing one to run this version."
+}
+
+# Last, so that a partial download of this script does nothing.
+main "$@"

@@ -1,0 +1,60 @@
+# shellcheck shell=bash disable=SC2016,SC2154
+# Scenarios of package.sh for the RPM and the OCI image. They start where the Debian package has been purged.
+
+test_rpm() {
+  echo "package.sh: the RPM"
+  local version before install=(rpm --upgrade --nodeps)
+  for version in old new; do
+    inside sh -c "cat > /root/$version.rpm" < "$(deploy/build/rpm.sh "${!version}" "$run")"
+  done
+  expect "it installs" inside "${install[@]}" /root/old.rpm
+  refuse "nothing is enabled" inside systemctl --quiet is-enabled fairlead-server fairlead-agent
+  expect "init creates a cluster with its units" inside fairlead init --address "$host" --skip-checks
+  expect "its files are unchanged, except the settings" sh_in '! rpm --verify --nodeps fairlead | grep -v " /etc/fairlead"'
+  expect "it takes a Service" inside fairlead create service clusterip web --tcp 80
+  before=$(main_pid fairlead-server):$(main_pid fairlead-agent)
+  expect "it upgrades" inside "${install[@]}" /root/new.rpm
+  expect "both daemons run, and are still enabled" sh_in 'for u in fairlead-{server,agent}; do systemctl is-active $u && systemctl is-enabled $u || exit; done'
+  expect "both were restarted" test "$(main_pid fairlead-server)" != "${before%:*}" -a "$(main_pid fairlead-agent)" != "${before#*:}"
+  until_true "the Service's name resolves" 60 inside getent ahostsv4 web
+  refuse "a downgrade is refused where there is data" inside "${install[@]}" --oldpackage /root/old.rpm
+  spoke "with a reason" FAIRLEAD_DOWNGRADE=yes
+  expect "unless it is meant" inside env FAIRLEAD_DOWNGRADE=yes "${install[@]}" --oldpackage /root/old.rpm
+  expect "it is removed" inside rpm --erase fairlead
+  expect "the host's resolver is restored" inside cmp /root/resolv.conf /etc/resolv.conf
+  refuse "nothing runs" inside pgrep -x fairlead
+  expect "no unit is enabled" sh_in '[ -z "$(find /etc/systemd/system -type l -name "fairlead*")" ]'
+  expect "data and settings stay" inside ls /var/lib/fairlead/server/admin.yaml /etc/fairlead/server.toml.rpmsave
+}
+
+# Runs podman in the namespace `out`, with storage of its own.
+podman_outside() {
+  nsenter --net="/run/netns/$out" podman --root "$run/podman" --runroot "$run/podman-run" --tmpdir "$run/podman-tmp" \
+    --storage-driver vfs --cgroup-manager cgroupfs --events-backend none --runtime runc "$@"
+}
+
+test_image() {
+  echo "package.sh: the OCI image"
+  local archive image mode token
+  archive=$(deploy/build/image.sh "$program" "$run")
+  image=localhost/fairlead:$("$program" --version | cut -d ' ' -f 2)
+  local start=(podman_outside run --network host --cgroups disabled --ulimit host --pull never --env FAIRLEAD_DNS_UPSTREAM=none)
+  local client=(podman_outside exec server fairlead --config /var/lib/fairlead/server/admin.yaml)
+  expect "it loads" podman_outside load --input "$archive"
+  expect "a server starts" "${start[@]}" --detach --name server "$image" server --name n1 --initial-cluster n1=192.0.2.1:7401
+  until_true "it takes a Service" 60 "${client[@]}" create service clusterip web --tcp 80 --clusterip 10.96.0.81
+  token=$("${client[@]}" token create) || true
+  for mode in nftables iptables; do
+    expect "$mode: an agent starts" "${start[@]}" --detach --name agent --volume agent:/var/lib/fairlead --cap-drop all \
+      --cap-add NET_ADMIN,NET_RAW --env "FAIRLEAD_TOKEN=$token" "$image" --server 192.0.2.1:7400 agent --node-name node1 --mode "$mode"
+    local list=(nft list table ip fairlead)
+    [ "$mode" = nftables ] || list=(iptables-nft-save)
+    until_true "$mode: it programs the host's kernel" 60 bash -c "ip netns exec $out ${list[*]} | grep -F 10.96.0.81"
+    expect "$mode: it stops cleanly" podman_outside stop --time 60 agent
+    expect "$mode: with exit code 0" test "$(podman_outside inspect --format '{{.State.ExitCode}}' agent)" = 0
+    podman_outside logs agent > "$run/agent.log" 2>&1 || true
+    refuse "$mode: it has logged no error" grep ERROR "$run/agent.log"
+    podman_outside rm --force agent > /dev/null || true
+  done
+  expect "the server stops" podman_outside rm --force --volumes server
+}
