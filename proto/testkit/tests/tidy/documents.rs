@@ -48,10 +48,14 @@ fn relative_links_resolve() {
 }
 
 #[test]
-fn readme_links_every_docs_page() {
-    let readme = prose(&crate::root().join("README.md"));
-    let names = fs::read_dir(crate::root().join("docs")).unwrap().map(|entry| entry.unwrap().file_name());
-    let pages = names.map(|name| format!("(docs/{})", name.display())).filter(|link| link.ends_with(".md)"));
-    let missing: Vec<String> = pages.filter(|link| !readme.contains(link)).collect();
+fn summary_and_readme_link_every_page() {
+    let (docs, mut paths) = (crate::root().join("docs"), Vec::new());
+    documents(&docs, &mut paths);
+    let (summary, readme) = (prose(&docs.join("SUMMARY.md")), prose(&crate::root().join("README.md")));
+    let pages = paths.iter().map(|path| path.strip_prefix(&docs).unwrap().to_string_lossy());
+    let is_in_summary = |page: &str| summary.contains(&format!("({page})"));
+    let is_in_readme = |page: &str| page.starts_with("design/") || readme.contains(&format!("(docs/{page})"));
+    let pages = pages.filter(|page| page != "SUMMARY.md");
+    let missing: Vec<_> = pages.filter(|page| !is_in_summary(page) || !is_in_readme(page)).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }
