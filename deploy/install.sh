@@ -1,6 +1,7 @@
 #!/bin/sh
 # Installs the fairlead binary from the files of a release, after verifying its checksum. It starts nothing.
 set -eu
+umask 022
 
 usage() {
   cat << 'TEXT'
@@ -27,7 +28,8 @@ fetch() {
         curl --fail --silent --show-error --location --globoff --proto-redir "=https,${source%%:*}" --connect-timeout 30 \
           --speed-limit 1 --speed-time 60 --output "$work/$1" "$source/$1"
       elif has wget; then
-        wget -q -T 60 -t 2 -O "$work/$1" "$source/$1"
+        # BusyBox's wget can crash on a timeout option.
+        wget -q -O "$work/$1" "$source/$1"
       else
         fail "curl or wget is needed to download from $source"
       fi
@@ -38,7 +40,7 @@ fetch() {
 
 refuse_packaged_binary() {
   if has dpkg-query && dpkg-query --search "$1" > /dev/null 2>&1 || { has rpm && rpm -qf "$1" > /dev/null 2>&1; }; then
-    fail "$1 belongs to a package; upgrade that package instead, or pass --bin-dir"
+    fail "$1 belongs to a package; upgrade that package instead"
   fi
 }
 
@@ -89,10 +91,11 @@ main() {
 
   # Next to its destination, so that the rename is atomic and works while the old binary runs.
   new=$(mktemp "$bin_dir/.fairlead.XXXXXX")
-  tar -xzOf "$work/$tarball" "${tarball%.tar.gz}/fairlead" > "$new" || fail "cannot unpack $tarball into $bin_dir"
+  tar -xzOf - "${tarball%.tar.gz}/fairlead" < "$work/$tarball" > "$new" || fail "cannot unpack $tarball into $bin_dir"
   chmod 755 "$new"
-  version=$("$new" --version) ||
-    fail "the binary does not run here; it needs glibc 2.28 or later, and a directory without noexec. Nothing was installed."
+  version=$("$new" --version) || version=""
+  [ "${version%% *}" = fairlead ] ||
+    fail "the binary does not run here; it needs a 64-bit glibc 2.28 or later, and a directory without noexec. Nothing was installed."
   sync "$new"
   mv -f "$new" "$bin_dir/fairlead"
   if has restorecon; then restorecon "$bin_dir/fairlead" || true; fi
@@ -100,7 +103,14 @@ main() {
   if [ "$arch" = x86_64 ] && ! grep -qw sse4_2 /proc/cpuinfo; then
     echo "Warning: a server needs an x86-64-v2 CPU, and this one lacks SSE 4.2. In a virtual machine, change the CPU type." >&2
   fi
-  echo "Create a cluster with 'fairlead init', or restart the units of an existing one to run this version."
+  if has fairlead && ! cmp -s "$(command -v fairlead)" "$bin_dir/fairlead"; then
+    echo "Warning: your PATH finds another binary first, $(command -v fairlead)." >&2
+  fi
+  if [ -e /usr/bin/fairlead ] && ! cmp -s /usr/bin/fairlead "$bin_dir/fairlead"; then
+    echo "Warning: the systemd units run /usr/bin/fairlead, which is another binary." >&2
+  else
+    echo "Create a cluster with 'fairlead init', or restart the units of an existing one to run this version."
+  fi
 }
 
 # Last, so that a partial download of this script does nothing.

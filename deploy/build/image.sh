@@ -37,14 +37,17 @@ print_sbom "$version" > "$work/own/usr/share/doc/fairlead/sbom.cdx.json"
 pack() { tar --sort=name --mtime="@$SOURCE_DATE_EPOCH" --numeric-owner --owner=0 --group=0 "$@"; }
 pack --create --file "$work/debian.tar" --directory "$root" --exclude ./var/lib/fairlead .
 pack --append --file "$work/debian.tar" --directory "$root" --owner=995 --group=995 --mode=700 ./var/lib/fairlead
-pack --create --file "$work/own.tar" --directory "$work/own" usr
+pack --create --file "$work/fairlead.tar" --directory "$work/own" usr
 
 image=$work/oci:localhost/fairlead:$version
 umoci init --layout "$work/oci"
 umoci new --image "$image"
-for layer in debian own; do umoci raw add-layer --no-history --image "$image" "$work/$layer.tar"; done
+created=$(date -u -d "@$SOURCE_DATE_EPOCH" +%FT%TZ)
+for layer in debian fairlead; do
+  umoci raw add-layer --history.created "$created" --history.created_by "$layer" --image "$image" "$work/$layer.tar"
+done
 umoci config --no-history --image "$image" --os linux --architecture "$debian_arch" \
-  --created "$(date -u -d "@$SOURCE_DATE_EPOCH" +%FT%TZ)" --config.user 995:995 --config.volume /var/lib/fairlead \
+  --created "$created" --config.user 995:995 --config.volume /var/lib/fairlead \
   --config.env PATH=/usr/sbin:/usr/bin:/sbin:/bin --config.entrypoint /usr/bin/fairlead --config.cmd --help \
   --config.label "org.opencontainers.image.version=$version" \
   --config.label "org.opencontainers.image.revision=$(run_program version --client | sed -n 's/^Client Commit: //p')"

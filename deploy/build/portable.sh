@@ -9,6 +9,8 @@ set -euo pipefail
 here=$(dirname "$(realpath "$0")")
 host=$(uname -m)
 arch=${ARCH:-$host}
+# jemalloc aborts on pages larger than it was built for, and arm64 kernels use up to 64 KiB.
+export AARCH64_UNKNOWN_LINUX_GNU_JEMALLOC_SYS_WITH_LG_PAGE=16
 if [ "$arch" = "$host" ] && { [ "$host" != x86_64 ] || [ "${FAIRLEAD_TOOLCHAIN:-}" = system ]; }; then
   exec "$here/rocksdb.sh" source "$@"
 fi
@@ -36,8 +38,6 @@ FAIRLEAD_COMPILER=gcc$("$tools-gcc" -dumpversion)-glibc2.28
 export FAIRLEAD_COMPILER
 if [ "$arch" != "$host" ]; then
   export CARGO_BUILD_TARGET=$triple "BINDGEN_EXTRA_CLANG_ARGS_$suffix=--sysroot=$prefix/$arch-conda-linux-gnu/sysroot"
-  # jemalloc aborts on pages larger than it was built for, and arm64 kernels use up to 64 KiB.
-  export "${suffix^^}_JEMALLOC_SYS_WITH_LG_PAGE=16"
   if [ ! -d "$(rustc --print target-libdir --target "$triple")" ]; then
     echo "portable.sh: compiling Rust's standard library with an unstable flag. For a release, run: rustup target add $triple" >&2
     PATH=$("$here/conda.sh" rust-src)/bin:$PATH

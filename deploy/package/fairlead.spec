@@ -34,8 +34,8 @@ echo %{version} > %{buildroot}/usr/share/fairlead/version
 
 # In each script, $1 is the number of versions that will be installed when this step has ended.
 %pre
-if [ "$1" -gt 1 ] && [ "$FAIRLEAD_DOWNGRADE" != yes ] && [ -n "$(ls -A /var/lib/fairlead/server 2> /dev/null)" ]; then
-    installed=$(cat /usr/share/fairlead/version 2> /dev/null)
+if [ "$FAIRLEAD_DOWNGRADE" != yes ] && [ -n "$(ls -A /var/lib/fairlead/server 2> /dev/null)" ]; then
+    installed=$(cat /usr/share/fairlead/version /var/lib/fairlead/removed-version 2> /dev/null | head -n 1)
     if [ "$(printf '%%s\n' "$installed" %{version} | sort -V | tail -n 1)" != %{version} ]; then
         echo "fairlead: /var/lib/fairlead/server was written by $installed, and an older program may not start on it: nothing is changed." >&2
         echo "fairlead: if \`fairlead status\` shows a machine version that it knows, set FAIRLEAD_DOWNGRADE=yes." >&2
@@ -44,6 +44,7 @@ if [ "$1" -gt 1 ] && [ "$FAIRLEAD_DOWNGRADE" != yes ] && [ -n "$(ls -A /var/lib/
 fi
 
 %post
+rm -f /var/lib/fairlead/removed-version
 systemd-sysusers fairlead.conf || exit 1
 systemd-tmpfiles --create fairlead.conf
 if [ -d /run/systemd/system ]; then
@@ -59,7 +60,7 @@ exit 0
 %preun
 [ "$1" = 0 ] || exit 0
 # The host's resolver must not be left pointing at the daemons that stop below.
-if ! /usr/bin/fairlead dns uninstall; then
+if [ -x /usr/bin/fairlead ] && ! /usr/bin/fairlead dns uninstall; then
     echo "fairlead: failed to restore the host's resolver; fix the error above, then remove the package again." >&2
     exit 1
 fi
@@ -70,6 +71,7 @@ if [ -d /run/systemd/system ]; then
     systemctl stop %{units}
 fi
 systemctl --quiet --no-reload disable %{units}
+[ -z "$(ls -A /var/lib/fairlead/server 2> /dev/null)" ] || echo %{version} > /var/lib/fairlead/removed-version
 exit 0
 
 %postun

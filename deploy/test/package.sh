@@ -16,7 +16,7 @@ hierarchies() { local one; for one in systemd unified memory pids cpu; do [ ! -d
 # What ends is the container and what runs in its namespace, by number.
 down() {
   [ -z "$pid" ] || kill -9 "$pid" $leader 2> /dev/null || true
-  [ ! -d "$run/podman" ] || podman_outside rm --all --force --time 0 > /dev/null 2>&1 || true
+  [ ! -d "$run/podman" ] || remove_containers
   for _ in $(seq 100); do
     ip netns pids $name 2> /dev/null | xargs -r kill -9 2> /dev/null || true
     [ -n "$(ip netns pids $name 2> /dev/null)" ] || break
@@ -236,6 +236,7 @@ expect "the host's resolver is restored" sh_in 'cmp /root/resolv.conf /etc/resol
 refuse "nothing runs" sh_in 'pgrep -x fairlead'
 expect "the rules stay" sh_in 'nft list table ip fairlead'
 expect "data, settings and users stay" sh_in 'ls /var/lib/fairlead/server/admin.yaml /etc/fairlead/server.toml && getent passwd fairlead fairlead-agent'
+refuse "an older package is refused on that data" inside dpkg -i /root/old.deb
 expect "it comes back" inside dpkg -i /root/new.deb
 expect "what was enabled is" inside systemctl --quiet is-enabled fairlead-server
 expect "it starts" inside systemctl start fairlead-server fairlead-agent

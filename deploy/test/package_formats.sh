@@ -20,11 +20,15 @@ test_rpm() {
   refuse "a downgrade is refused where there is data" inside "${install[@]}" --oldpackage /root/old.rpm
   spoke "with a reason" FAIRLEAD_DOWNGRADE=yes
   expect "unless it is meant" inside env FAIRLEAD_DOWNGRADE=yes "${install[@]}" --oldpackage /root/old.rpm
+  expect "and up again" inside "${install[@]}" /root/new.rpm
   expect "it is removed" inside rpm --erase fairlead
   expect "the host's resolver is restored" inside cmp /root/resolv.conf /etc/resolv.conf
   refuse "nothing runs" inside pgrep -x fairlead
   expect "no unit is enabled" sh_in '[ -z "$(find /etc/systemd/system -type l -name "fairlead*")" ]'
   expect "data and settings stay" inside ls /var/lib/fairlead/server/admin.yaml /etc/fairlead/server.toml.rpmsave
+  refuse "an older package is refused on that data" inside "${install[@]}" /root/old.rpm
+  expect "it comes back" inside "${install[@]}" /root/new.rpm
+  expect "it is removed even if the binary is gone" sh_in 'rm /usr/bin/fairlead && rpm --erase fairlead'
 }
 
 # Runs podman in the namespace `out`, with storage of its own.
@@ -33,15 +37,22 @@ podman_outside() {
     --storage-driver vfs --cgroup-manager cgroupfs --events-backend none --runtime runc "$@"
 }
 
+remove_containers() {
+  podman_outside rm --all --force --time 0 > /dev/null 2>&1 || true
+  find /sys/fs/cgroup -depth -type d -path "*/$name-image*" -delete 2> /dev/null || true
+}
+
 test_image() {
   echo "package.sh: the OCI image"
   local archive image mode token
   archive=$(deploy/build/image.sh "$program" "$run")
   image=localhost/fairlead:$("$program" --version | cut -d ' ' -f 2)
-  local start=(podman_outside run --network host --cgroups disabled --ulimit host --pull never --env FAIRLEAD_DNS_UPSTREAM=none)
+  local start=(podman_outside run --network host --cgroup-parent "/$name-image" --ulimit nofile=4096:4096 --ulimit nproc=1024:1024
+    --pull never --env FAIRLEAD_DNS_UPSTREAM=none)
   local client=(podman_outside exec server fairlead --config /var/lib/fairlead/server/admin.yaml)
   expect "it loads" podman_outside load --input "$archive"
-  expect "a server starts" "${start[@]}" --detach --name server "$image" server --name n1 --initial-cluster n1=192.0.2.1:7401
+  expect "a server starts" "${start[@]}" --detach --name server --cap-drop all --cap-add NET_BIND_SERVICE "$image" \
+    server --name n1 --initial-cluster n1=192.0.2.1:7401
   until_true "it takes a Service" 60 "${client[@]}" create service clusterip web --tcp 80 --clusterip 10.96.0.81
   token=$("${client[@]}" token create) || true
   for mode in nftables iptables; do
