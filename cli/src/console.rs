@@ -79,7 +79,7 @@ pub fn write(stream: impl Write + IsTerminal, text: &str) -> std::io::Result<()>
     write_unescaped(stream, &escape(text))
 }
 
-/// Like [`write`], but a file or pipe receives `text` unchanged. Use it for values that scripts extract.
+/// Like [`write()`], but a file or pipe receives `text` unchanged. Use it for values that scripts extract.
 ///
 /// # Errors
 /// Fails if the stream cannot be written.

@@ -2,7 +2,7 @@
 //! time.
 //!
 //! A reset needs the connection's conntrack entry, which the data planes delete as soon as its endpoint is gone. An
-//! endpoint that leaves such a Service therefore stays in the plan for [`LINGER_MS`], as one that is not ready.
+//! endpoint that leaves such a Service therefore stays in the plan for `LINGER_MS`, as one that is not ready.
 //!
 //! Invariant: a connection to an endpoint that is ready, or that gets new connections, is never selected.
 

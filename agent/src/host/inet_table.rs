@@ -66,7 +66,7 @@ impl Table {
         self.script_for(&format!("inet {name}"), installed)
     }
 
-    /// Like [`Self::script`], with the family before the name.
+    /// Like `script`, with the family before the name.
     fn script_for(&self, name: &str, installed: Option<&Self>) -> String {
         let none = BTreeSet::new();
         let (mut script, old) = match installed.filter(|installed| installed.chains == self.chains) {

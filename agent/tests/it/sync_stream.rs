@@ -207,6 +207,7 @@ async fn programs_updates_while_the_state_directory_hangs_and_saves_them_later()
     let mut stream = accept_stream(&mut streams).await;
     // Opening a FIFO blocks until it has a reader.
     let (log, fifo) = (state.path().join("deltas"), state.path().join("fifo"));
+    std::fs::remove_file(&log).unwrap();
     nix::unistd::mkfifo(&log, nix::sys::stat::Mode::S_IRWXU).unwrap();
     stream.send_welcome().await;
     stream.send_delta(view.to_delta()).await;

@@ -122,7 +122,7 @@ impl Format {
     /// Writes text in this format to standard output. A file or pipe receives the exact result of a template.
     ///
     /// # Errors
-    /// See [`print`].
+    /// See [`print()`].
     pub fn print(&self, text: &str) -> Result<(), Failure> {
         match self {
             Self::JsonPath(_) => console::write_exact(std::io::stdout().lock(), text).map_err(write_failure),

@@ -99,6 +99,7 @@ pub struct ServerArgs {
     dns_stale: Option<String>,
     /// Comma-separated resolvers for names outside the cluster, as [ZONE=]IP[:PORT], or none. ZONE limits an entry to the
     /// names in that zone [default: the host's original resolvers]
+    #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are part of the help")]
     #[arg(long, env = "FAIRLEAD_DNS_UPSTREAM", value_delimiter = ',', value_name = "[ZONE=]IP[:PORT]")]
     dns_upstream: Option<Vec<String>>,
     /// Comma-separated ranges whose clients may resolve names outside the cluster, in addition to this host, its

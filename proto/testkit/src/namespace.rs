@@ -21,7 +21,7 @@ impl Namespaces {
     pub fn new(tag: &str) -> Self {
         // `cargo test` runs many tests in one process, and their tags may repeat.
         static GROUPS: AtomicU32 = AtomicU32::new(0);
-        Self { prefix: format!("{}{}-{tag}", process_prefix(), GROUPS.fetch_add(1, Ordering::Relaxed)) }
+        Self { prefix: format!("{}{}-{tag}", own_prefix(), GROUPS.fetch_add(1, Ordering::Relaxed)) }
     }
 
     /// Creates a host's namespace, with its loopback interface up.
@@ -95,16 +95,16 @@ impl Drop for Namespaces {
 
 /// Deletes every namespace that this process has created, for an exit that drops nothing.
 pub fn delete_all() {
-    delete_with_prefix(&process_prefix());
+    delete_with_prefix(&own_prefix());
 }
 
-/// Runs a command line, split at whitespace, and returns its output.
+/// Runs a command line, split at spaces, and returns its output.
 ///
 /// # Errors
 /// Fails with the line and its standard error if the command fails.
 pub fn run_line(line: &str) -> io::Result<String> {
     let failure = |reason: &str| io::Error::other(format!("{line}: {}", reason.trim()));
-    let mut words = line.split_whitespace();
+    let mut words = line.split(' ').filter(|word| !word.is_empty());
     let output = Command::new(words.next().unwrap_or_default()).args(words).stdin(Stdio::null()).output();
     let output = output.map_err(|error| failure(&error.to_string()))?;
     if !output.status.success() {
@@ -113,7 +113,7 @@ pub fn run_line(line: &str) -> io::Result<String> {
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-fn process_prefix() -> String {
+fn own_prefix() -> String {
     format!("fl{}-", std::process::id())
 }
 

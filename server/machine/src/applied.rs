@@ -10,17 +10,18 @@ use std::sync::Arc;
 
 /// Keys of the non-object records that an entry wrote or removed.
 ///
-/// Look each key up in the state; a missing record was removed. The meta record ([`Snapshot::meta`]) is not listed
+    /// Look each key up in the state; a missing record was removed. The meta record ([`crate::Snapshot::meta`]) is
+    /// not listed
 /// because every entry changes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TouchedRecords {
-    /// Nodes whose lease changed. See [`State::lease`].
+    /// Nodes whose lease changed. See [`crate::State::lease`].
     pub leases: BTreeSet<String>,
-    /// Clients whose session header changed. See [`State::session`].
+    /// Clients whose session header changed. See [`crate::State::session`].
     pub sessions: BTreeSet<String>,
-    /// Cached outcomes that changed, by client and sequence number. See [`State::session_write`].
+    /// Cached outcomes that changed, by client and sequence number. See [`crate::State::session_write`].
     pub session_writes: BTreeSet<(String, u64)>,
-    /// Keys of the access records that changed. See [`State::access`].
+    /// Keys of the access records that changed. See [`crate::State::access`].
     pub access: BTreeSet<String>,
 }
 

@@ -7,7 +7,7 @@
 //! [`MAX_HISTORY_EVENTS`] events and, unless only the newest event remains, at most [`MAX_HISTORY_BYTES`] of encoded
 //! objects. Storage holds the same events, each written in the same batch as its change.
 //!
-//! Events are stored encoded, which takes a fifth of the memory. The newest [`DECODED_EVENTS`] are also cached decoded.
+//! Events are stored encoded, which takes a fifth of the memory. The newest `DECODED_EVENTS` are also cached decoded.
 //! An event between two [large Endpoints objects](crate::large_endpoints) counts and stores only what changed.
 
 mod changed_objects;

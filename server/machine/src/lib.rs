@@ -1,7 +1,7 @@
-//! The replicated state machine: the cluster [`State`] and [`apply`], the pure function that changes it.
+//! The replicated state machine: the cluster [`State`] and [`apply()`], the pure function that changes it.
 //!
 //! Invariants, which the tests check against randomly generated command sequences:
-//! - [`apply`] is total and deterministic. It uses no clock, randomness, IO or unordered map, and it can reject an
+//! - [`apply()`] is total and deterministic. It uses no clock, randomness, IO or unordered map, and it can reject an
 //!   entry but cannot fail. Two servers that applied the same entries have the same digest.
 //! - Revisions have no gaps within a history (see [`fork`]). An entry that changes k objects takes k consecutive
 //!   revisions, with each cause before its effects.

@@ -23,6 +23,7 @@ use tokio::time::Instant;
 #[derive(Args, Debug)]
 pub struct DeleteArgs {
     /// Objects to delete: KIND[,KIND] NAME…, KIND/NAME…, or KIND with --all or -l
+    #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are part of the help")]
     #[arg(value_name = "KIND [NAME]")]
     targets: Vec<String>,
     #[command(flatten)]

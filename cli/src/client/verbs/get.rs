@@ -18,6 +18,7 @@ use jiff::Timestamp;
 #[derive(Args, Clone, Debug)]
 pub struct GetArgs {
     /// Objects to show: KIND[,KIND] [NAME…] or KIND/NAME…
+    #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are part of the help")]
     #[arg(value_name = "KIND [NAME]")]
     targets: Vec<String>,
     #[command(flatten)]

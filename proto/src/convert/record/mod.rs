@@ -1,6 +1,6 @@
 //! Defaulting and validation of the record kinds, whose fields other than the metadata are all in `extra_json`.
 //!
-//! Each kind has one [`Rules`] value. The rules cover what clients depend on: the defaults that they dereference, and
+//! Each kind has one `Rules` value. The rules cover what clients depend on: the defaults that they dereference, and
 //! the mistakes that would otherwise surface only in the tool that reads the object. The schema check has already
 //! verified the fields' types, but no function here relies on that.
 

@@ -1,5 +1,5 @@
 //! The audit log: one JSON object per line for each change, rejected change and denied read, written before the
-//! response is sent. [`AuditLayer`] waits for that, unless the disk hangs.
+//! response is sent. `AuditLayer` waits for that, unless the disk hangs.
 //!
 //! The file is append-only. It is rotated at a size limit, and the oldest rotated file is deleted. If an external tool
 //! moves the file, a new one is created. A failed write is counted and raises an alarm, but does not fail the request.

@@ -51,7 +51,7 @@ impl objects_server::Objects for ObjectsService {
         into_tonic_response(self.get_for(&caller(&request), request.into_inner()).await)
     }
 
-    /// Serves in-process callers only. See [`into_tonic_response`].
+    /// Serves in-process callers only. See `into_tonic_response`.
     async fn list(&self, request: Request<ListRequest>) -> Result<Response<ListResponse>, Status> {
         let (response, _permit) = self.list_for(&caller(&request), request.into_inner()).await?;
         Ok(Response::new(response.into_response()))
@@ -75,7 +75,7 @@ impl objects_server::Objects for ObjectsService {
         Ok(Response::new(response))
     }
 
-    /// Serves in-process callers only. See [`into_tonic_response`].
+    /// Serves in-process callers only. See `into_tonic_response`.
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
         let identity = caller(&request);
         let (sender, receiver) = mpsc::channel(STREAM_BUFFER);

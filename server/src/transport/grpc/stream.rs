@@ -1,7 +1,7 @@
 //! Maps one gRPC call onto an HTTP/2 stream: reads the request body, and sends the response under flow control (RFC
 //! 9113, 5.2).
 //!
-//! Invariant: the data queued for a client is bounded by [`SEND_BUFFER`], [`CREDIT`] and the size of one send. A sender
+//! Invariant: the data queued for a client is bounded by `SEND_BUFFER`, `CREDIT` and the size of one send. A sender
 //! with more data waits.
 
 use crate::transport::grpc::error_format::ErrorFormat;

@@ -33,6 +33,7 @@ const MAX_ANNOTATION_WIDTH: usize = 140;
 #[derive(Args, Debug)]
 pub struct DescribeArgs {
     /// Objects to describe: KIND[,KIND] [NAME…] or KIND/NAME…; a single name without an exact match is used as a prefix
+    #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are part of the help")]
     #[arg(value_name = "KIND [NAME]")]
     targets: Vec<String>,
     #[command(flatten)]
