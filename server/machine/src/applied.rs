@@ -10,9 +10,8 @@ use std::sync::Arc;
 
 /// Keys of the non-object records that an entry wrote or removed.
 ///
-    /// Look each key up in the state; a missing record was removed. The meta record ([`crate::Snapshot::meta`]) is
-    /// not listed
-/// because every entry changes it.
+/// Look each key up in the state; a missing record was removed. The meta record ([`crate::Snapshot::meta`]) is not
+/// listed because every entry changes it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TouchedRecords {
     /// Nodes whose lease changed. See [`crate::State::lease`].
