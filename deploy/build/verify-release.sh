@@ -40,8 +40,7 @@ start_server() {
 ip link set lo up
 start_server
 client create service clusterip web --tcp 80:8080 --clusterip 10.96.0.80 > /dev/null
-kill -KILL "$server"
-wait "$server" 2> /dev/null || true
+{ kill -KILL "$server" && wait "$server"; } 2> /dev/null || true
 start_server
 [ "$(client get service web -o 'jsonpath={.spec.clusterIP}')" = 10.96.0.80 ] || fail "has lost a Service"
 kill -TERM "$server"
