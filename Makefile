@@ -12,6 +12,8 @@ PORTABLE := deploy/build/portable.sh
 STANDALONE := proto kube server-machine server-dns agent-plan
 PROFILE ?= release
 ARCHES ?= x86_64 aarch64
+# Only `dist` cross-compiles. With this variable, the other targets would build one program and use another.
+unexport ARCH
 PROGRAM := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/fairlead
 WITH_BASELINE := $(if $(BASELINE),--baseline $(BASELINE))
 # Runs a Python module of this checkout, without leaving bytecode in it.
