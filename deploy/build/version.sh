@@ -43,7 +43,10 @@ awk '/^\[/ { is = /^\[profile/ } !is' "$copy/Cargo.toml" > "$copy/Cargo.toml.new
 mv "$copy/Cargo.toml.new" "$copy/Cargo.toml"
 link=()
 [ "$profile" = dev ] || link=(deploy/build/portable.sh)
-CARGO_TARGET_DIR=$target "${link[@]}" cargo build --config "$copy/profiles.toml" --profile "$profile" --locked --package fairlead --manifest-path "$copy/Cargo.toml"
+# The selection of build.sh gives the dependencies the same features. Earlier trees may lack its test.
+selection=(--package fairlead)
+[ "$which $profile" != "later dev" ] || selection=(--workspace --bin fairlead --test tidy)
+CARGO_TARGET_DIR=$target "${link[@]}" cargo build --config "$copy/profiles.toml" --profile "$profile" --locked "${selection[@]}" --manifest-path "$copy/Cargo.toml"
 mkdir -p "$(dirname "$file")"
 cp "$folder/fairlead" "$file"
 [ "$which" = later ] || echo "$before" > "$file.is"
