@@ -9,6 +9,7 @@ usage: install.sh [--bin-dir DIRECTORY] SOURCE
 
 SOURCE is a directory, or an http(s) URL of one, with SHA256SUMS and the tarballs of a release.
 The binary goes to /usr/bin, where the systemd units expect it, unless --bin-dir names another directory.
+Units that 'fairlead init' or 'fairlead join' installed are replaced by those of the release.
 TEXT
 }
 
@@ -42,6 +43,28 @@ refuse_packaged_binary() {
   if has dpkg-query && dpkg-query --search "$1" > /dev/null 2>&1 || { has rpm && rpm -qf "$1" > /dev/null 2>&1; }; then
     fail "$1 belongs to a package; upgrade that package instead"
   fi
+}
+
+# Prints the directory with the unit files that run the binary in $bin_dir, if they are installed.
+find_units() {
+  lib=${bin_dir%/*}/lib
+  [ "$(readlink -f /usr/bin/fairlead)" != "$bin_dir/fairlead" ] || lib=/usr/lib
+  [ ! -e "$lib/systemd/system/fairlead-agent.service" ] || echo "$lib"
+}
+
+# Installs the unpacked unit files into the directory $1, as an upgrade of the package would.
+replace_units() {
+  for file in "$units"/*; do
+    case $file in
+      *.service) path=$1/systemd/system/${file##*/} ;;
+      *.sysusers | *.tmpfiles) path=$1/${file##*.}.d/fairlead.conf ;;
+      *) continue ;;
+    esac
+    new=$path.new
+    install -D -m 644 "$file" "$new" && sync "$new" && mv -f "$new" "$path" || return
+  done
+  [ "$1" = /usr/lib ] && [ -d /run/systemd/system ] || return 0
+  systemd-sysusers fairlead.conf && systemd-tmpfiles --create fairlead.conf && systemctl daemon-reload
 }
 
 main() {
@@ -96,10 +119,16 @@ main() {
   version=$("$new" --version) || version=""
   [ "${version%% *}" = fairlead ] ||
     fail "the binary does not run here; it needs a 64-bit glibc 2.28 or later, and a directory without noexec. Nothing was installed."
+  lib=$(find_units) units=$work/${tarball%.tar.gz}/deploy/systemd
+  [ -z "$lib" ] || tar -xzf - -C "$work" "${units#"$work"/}" < "$work/$tarball" || fail "cannot unpack the units in $tarball"
   sync "$new"
   mv -f "$new" "$bin_dir/fairlead"
   if has restorecon; then restorecon "$bin_dir/fairlead" || true; fi
   echo "Installed $version as $bin_dir/fairlead."
+  if [ -n "$lib" ]; then
+    replace_units "$lib" || fail "cannot update the units in $lib; run this script again before you restart them"
+    echo "Updated the units in $lib/systemd/system."
+  fi
   if [ "$arch" = x86_64 ] && ! grep -qw sse4_2 /proc/cpuinfo; then
     echo "Warning: a server needs an x86-64-v2 CPU, and this one lacks SSE 4.2. In a virtual machine, change the CPU type." >&2
   fi

@@ -253,6 +253,7 @@ expect "no unit is left" sh_in '[ -z "$(systemctl list-units --all --no-legend "
 
 . deploy/test/package_formats.sh
 test_rpm
+test_install_script
 test_image
 
 echo "package.sh: $held hold, $failed fail"

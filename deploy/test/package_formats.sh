@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2016,SC2154
-# Scenarios of package.sh for the RPM and the OCI image. They start where the Debian package has been purged.
+# Scenarios of package.sh for the RPM, the install script and the OCI image. They start where the Debian package has been purged.
 
 test_rpm() {
   echo "package.sh: the RPM"
@@ -29,6 +29,25 @@ test_rpm() {
   refuse "an older package is refused on that data" inside "${install[@]}" /root/old.rpm
   expect "it comes back" inside "${install[@]}" /root/new.rpm
   expect "it is removed even if the binary is gone" sh_in 'rm /usr/bin/fairlead && rpm --erase fairlead'
+}
+
+test_install_script() {
+  echo "package.sh: the install script"
+  local tarball unit=/usr/lib/systemd/system/fairlead-agent.service
+  tarball=$(deploy/build/tarball.sh "$program" "$run/release")
+  mv "$tarball.sha256" "$run/release/SHA256SUMS"
+  cp deploy/install.sh "$run/release"
+  tar -c -C "$run" release | inside tar -x -C /root
+  inside rm -rf /var/lib/fairlead /etc/fairlead
+  expect "it installs the binary" inside sh /root/release/install.sh /root/release
+  expect "init creates a cluster" inside fairlead init --address "$host" --skip-checks
+  expect "its units are made outdated" sh_in "cp $unit /root/unit && sed -i 's/^Description=.*/Description=old/' $unit &&
+    rm /usr/lib/systemd/system/fairlead-drain.service && systemctl daemon-reload"
+  expect "it upgrades" inside sh /root/release/install.sh /root/release
+  expect "the units are those of the release" sh_in "cmp $unit /root/unit && systemctl cat fairlead-drain"
+  expect "systemd has read them" test "$(show fairlead-agent Description)" != old
+  expect "the daemons restart" inside systemctl restart fairlead-server fairlead-agent
+  until_true "the cluster takes a Service" 60 inside fairlead create service clusterip web --tcp 80
 }
 
 # Runs podman in the namespace `out`, with storage of its own.

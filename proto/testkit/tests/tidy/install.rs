@@ -21,7 +21,17 @@ impl Release {
         fs::write(release.path("bin/fairlead"), "old").unwrap();
         for arch in ["x86_64", "aarch64"] {
             let name = format!("fairlead-9.9.9-linux-{arch}");
-            fs::create_dir(release.path(&name)).unwrap();
+            fs::create_dir_all(release.path(&name).join("deploy")).unwrap();
+            let units = crate::root().join("deploy/systemd");
+            assert!(
+                Command::new("cp")
+                    .arg("-r")
+                    .arg(units)
+                    .arg(release.path(&name).join("deploy"))
+                    .status()
+                    .unwrap()
+                    .success()
+            );
             let content = if arch == std::env::consts::ARCH { binary } else { "another architecture" };
             fs::write(release.path(&name).join("fairlead"), content).unwrap();
             release.change(&format!("tar -czf {name}.tar.gz -C .. {name} && sha256sum {name}.tar.gz >> SHA256SUMS"));
@@ -61,7 +71,25 @@ fn installs_from_a_directory() {
         assert!(result.unwrap().contains("Installed fairlead 9.9.9"));
         assert_eq!(installed, WORKING_BINARY);
         assert!(Command::new(release.path("bin/fairlead")).output().unwrap().status.success());
+        assert!(!release.path("lib").exists(), "units were installed on a host without them");
     }
+}
+
+#[test]
+fn upgrade_replaces_the_units_with_those_of_the_package() {
+    let release = Release::new(WORKING_BINARY);
+    release.change("mkdir -p ../lib/systemd/system && echo old > ../lib/systemd/system/fairlead-agent.service");
+    assert!(release.install("the files").0.unwrap().contains("Updated the units"));
+    let list = fs::read_to_string(crate::root().join("deploy/package/files")).unwrap();
+    let mut count = 0;
+    for line in list.lines() {
+        let [source, destination, _] = line.split_whitespace().collect::<Vec<_>>()[..] else { continue };
+        let Some(path) = destination.strip_prefix("usr/").filter(|path| path.starts_with("lib/")) else { continue };
+        assert_eq!(fs::read(release.path(path)).unwrap(), fs::read(crate::root().join(source)).unwrap(), "{path}");
+        count += 1;
+    }
+    assert!(count > 0);
+    release.change(&format!("test $(find ../lib -type f | wc -l) = {count}"));
 }
 
 #[test]
