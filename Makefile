@@ -141,7 +141,7 @@ bench-store: bench-programs ## benchmark reads, watches, leader failure and rest
 bench-programs:
 	@$(PREPARE) build run bench
 	@$(BUILD) release
-	$(PORTABLE) cargo build --profile bench --locked --package fairlead $(addprefix --example ,control_plane load path_cost fan kube size)
+	$(PORTABLE) cargo build --profile bench --locked --package fairlead-load --examples --config profile.bench.package.k8s-openapi.opt-level=0
 
 bench-dataplane: ## benchmark rule updates in each data plane with 1,000 to 45,000 Services (needs root; takes several minutes)
 	@$(PREPARE) build run vm

@@ -4,14 +4,15 @@
 //! dominate the measurement.
 #![allow(dead_code, reason = "each benchmark uses a subset")]
 
+#[path = "../../../../server/src/transport/grpc/cork.rs"]
+mod cork;
 pub mod tls;
 
 use anyhow::{Context as _, bail, ensure};
-use bytes::{BufMut as _, Bytes, BytesMut};
+use bytes::{Buf as _, BufMut as _, Bytes, BytesMut};
+use cork::{Corked, corked};
 use fairlead_proto::tls::Credentials;
 use fairlead_proto::v1::{Input, ObjectMeta, Service, ServicePort, ServiceSpec, input};
-use fairlead_server::transport::grpc::call::Deframer;
-use fairlead_server::transport::grpc::cork::{Corked, corked};
 use h2::client::SendRequest;
 use h2::server::SendResponse;
 use h2::{RecvStream, SendStream, server};
@@ -48,9 +49,7 @@ impl Connection {
     /// # Errors
     /// Fails if the connection or the HTTP/2 handshake fails.
     pub async fn open(server: &str) -> anyhow::Result<Self> {
-        let stream = TcpStream::connect(server).await.with_context(|| server.to_owned())?;
-        stream.set_nodelay(true)?;
-        Self::handshake(stream, format!("http://{server}")).await
+        Self::open_as(server, None).await
     }
 
     /// Like [`Self::open`], but with TLS if there are `credentials`.
@@ -58,8 +57,11 @@ impl Connection {
     /// # Errors
     /// Fails if the connection or a handshake fails.
     pub async fn open_as(server: &str, credentials: Option<&Credentials>) -> anyhow::Result<Self> {
-        let Some(credentials) = credentials else { return Self::open(server).await };
-        Self::handshake(tls::connect(server, credentials).await?, format!("https://{server}")).await
+        let stream = TcpStream::connect(server).await.with_context(|| server.to_owned())?;
+        stream.set_nodelay(true)?;
+        let Some(credentials) = credentials else { return Self::handshake(stream, format!("http://{server}")).await };
+        let stream = tls::connect(stream, credentials).await.with_context(|| server.to_owned())?;
+        Self::handshake(stream, format!("https://{server}")).await
     }
 
     async fn handshake(
@@ -130,7 +132,7 @@ impl Method {
         if head.headers.contains_key(Status::GRPC_STATUS) {
             check_status(&head.headers)?;
         }
-        Ok(CallStream { request_stream, response_stream, decoder: Deframer::new(fairlead_proto::MAX_MESSAGE_BYTES) })
+        Ok(CallStream { request_stream, response_stream, received: BytesMut::new() })
     }
 }
 
@@ -138,7 +140,7 @@ impl Method {
 pub struct CallStream {
     request_stream: SendStream<Bytes>,
     response_stream: RecvStream,
-    decoder: Deframer,
+    received: BytesMut,
 }
 
 impl CallStream {
@@ -156,14 +158,14 @@ impl CallStream {
     /// Fails if the server returns an error or the connection breaks.
     pub async fn recv(&mut self) -> anyhow::Result<Option<Bytes>> {
         loop {
-            if let Some(message) = self.decoder.message()? {
+            if let Some(message) = decode_frame(&mut self.received) {
                 return Ok(Some(message));
             }
             let Some(chunk) = self.response_stream.data().await.transpose()? else {
                 return check_status(&self.response_stream.trailers().await?.context("no status")?).map(|()| None);
             };
             self.response_stream.flow_control().release_capacity(chunk.len())?;
-            self.decoder.add(chunk);
+            self.received.extend_from_slice(&chunk);
         }
     }
 }
@@ -175,6 +177,12 @@ fn encode_frame(message: &impl prost::Message) -> anyhow::Result<Bytes> {
     bytes.put_u32(u32::try_from(length)?);
     message.encode_raw(&mut bytes);
     Ok(bytes.into())
+}
+
+/// Removes the first message from `received`, if it is complete.
+fn decode_frame(received: &mut BytesMut) -> Option<Bytes> {
+    let length = received.get(1..5)?.get_u32() as usize;
+    (received.len() >= 5 + length).then(|| received.split_to(5 + length).freeze().slice(5..))
 }
 
 fn check_status(headers: &HeaderMap) -> anyhow::Result<()> {

@@ -2,12 +2,11 @@
 
 use anyhow::Context as _;
 use fairlead_proto::tls::{Credentials, client_config};
-use hyper_util::client::legacy::connect::HttpConnector;
-use hyper_util::rt::TokioIo;
-use kube::client::ConfigExt as _;
 use std::path::PathBuf;
-use tokio::io::{AsyncRead, AsyncWrite};
-use tonic::codegen::Service as _;
+use std::sync::Arc;
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+use tokio_rustls::client::TlsStream;
 
 /// The flags that select TLS. Without them, connections are in plaintext.
 #[derive(clap::Args)]
@@ -32,20 +31,8 @@ impl TlsFlags {
     }
 }
 
-/// Opens a TLS 1.3 connection that has negotiated HTTP/2.
-pub(super) async fn connect(
-    server: &str,
-    credentials: &Credentials,
-) -> anyhow::Result<impl AsyncRead + AsyncWrite + Unpin + Send + 'static> {
-    let mut tcp = HttpConnector::new();
-    tcp.enforce_http(false);
-    tcp.set_nodelay(true);
-    let mut connector = connector_like(kube::Config::rustls_https_connector, (tcp, client_config(credentials)?));
-    let stream = connector.call(format!("https://{server}").parse()?).await;
-    Ok(TokioIo::new(stream.map_err(|error| anyhow::anyhow!("{server}: {error:?}"))?))
-}
-
-/// Builds kube's type of connector from other parts. The one that kube builds does not offer HTTP/2.
-fn connector_like<C: From<P>, P>(_: fn(&kube::Config) -> kube::Result<C>, parts: P) -> C {
-    parts.into()
+/// Opens a TLS 1.3 connection that has negotiated HTTP/2. The certificate must name the address, as Kubernetes' does.
+pub(super) async fn connect(tcp: TcpStream, credentials: &Credentials) -> anyhow::Result<TlsStream<TcpStream>> {
+    let connector = TlsConnector::from(Arc::new(client_config(credentials)?));
+    Ok(connector.connect(tcp.peer_addr()?.ip().into(), tcp).await?)
 }

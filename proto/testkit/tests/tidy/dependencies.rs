@@ -49,6 +49,7 @@ fn crates_depend_in_one_direction() {
         ("fairlead-agent", &["fairlead-server", "fairlead-server-machine", "rocksdb", "openraft"][..]),
         ("fairlead-server", &["fairlead-agent", "fairlead-agent-plan"]),
         ("fairlead-server-dns", &["fairlead-server-machine"]),
+        ("fairlead-load", &heavy),
     ]);
     assert!(reachable(&packages, "fairlead-server").contains("rocksdb"), "Cargo.lock was not understood");
     let mut violations = Vec::new();

@@ -1,7 +1,7 @@
 //! Checks the rules for source files that the compiler cannot: purity, where libraries may be used, file sizes and names.
 
 use crate::root;
-use crate::workspace::{assert_none, has_word, sources};
+use crate::workspace::{CRATES, assert_none, has_word, sources};
 use std::path::Path;
 
 /// Files and directories that contain only synchronous code without IO, clocks, randomness or unordered maps.
@@ -194,7 +194,8 @@ fn every_file_is_part_of_a_crate() {
         // Cargo finds these itself: src/{lib,main}.rs, build.rs, and files directly in tests/, examples/ or benches/.
         let directory_name = directory.file_name().unwrap().to_string_lossy().into_owned();
         if ["lib", "main", "build"].contains(&&*stem)
-            || ["tests", "examples", "benches"].contains(&&*directory_name) && directory.components().count() == 2
+            || ["tests", "examples", "benches"].contains(&&*directory_name)
+                && CRATES.iter().any(|name| directory.parent() == Some(Path::new(name)))
         {
             continue;
         }

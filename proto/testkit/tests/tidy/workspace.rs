@@ -15,6 +15,7 @@ pub const CRATES: &[&str] = &[
     "agent",
     "agent/plan",
     "cli",
+    "cli/load",
     "jepsen",
 ];
 
