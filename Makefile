@@ -32,7 +32,7 @@ help: ## list the targets
 
 demo: ## run a demo with three servers, three nodes, an nginx Service, a LoadBalancer address and failovers (needs root)
 	@$(PREPARE) build run demo $(if $(filter ipvs,$(MODE)),vm) $(filter kubectl,$(CLIENT))
-	@$(BUILD) dev
+	@$(BUILD) demo
 	@deploy/demo/demo.sh $(TARGET)/debug/fairlead
 
 test: ## run all tests (needs root; FILTER='test(dns)' selects tests; SKIP_UNIT=1 skips those that `make check` runs)
@@ -113,7 +113,7 @@ test-api: ## compare the Rust API with the releases' by cargo-semver-checks, and
 	@$(PREPARE) build
 	@deploy/build/api.sh check
 
-test-package: ## test the .deb and the .rpm in a Debian container, and the OCI image (needs root; PROFILE=dev builds faster)
+test-package: ## test the .deb, the .rpm and install.sh in a Debian container, and the OCI image (needs root; PROFILE=dev builds faster)
 	@$(PREPARE) build run units deb dist package
 	@deploy/test/units.sh
 	$(PORTABLE) cargo build --profile $(PROFILE) --locked --package fairlead
@@ -138,6 +138,7 @@ bench-growth: bench-programs ## benchmark large Services, and each dimension at 
 bench-store: bench-programs ## benchmark reads, watches, leader failure and restarts against etcd (needs root; SECTIONS='reads watchers')
 	@deploy/bench/bench.sh $(FAIRLEAD) $(TARGET)/release/examples
 
+# k8s-openapi takes minutes to optimize, and no timed work uses it.
 bench-programs:
 	@$(PREPARE) build run bench
 	@$(BUILD) release

@@ -1,11 +1,16 @@
 #!/usr/bin/env bash
 # Builds the fairlead binary.
-# Usage: build.sh dev|release [CARGO-ARGUMENT…]
+# Usage: build.sh demo|dev|release [CARGO-ARGUMENT…]
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-profile=${1:?usage: build.sh dev|release [CARGO-ARGUMENT…]}
+profile=${1:?usage: build.sh demo|dev|release [CARGO-ARGUMENT…]}
 shift
-if [ "$profile" != dev ]; then
+if [ "$profile" = demo ]; then
+  # A first build is the longest wait of a new user, and the demo needs no speed.
+  deploy/build/rocksdb.sh
+  CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 \
+    exec cargo build --locked --package fairlead --bin fairlead "$@"
+elif [ "$profile" != dev ]; then
   if [ -z "${FAIRLEAD_COMMIT:-}" ] && [ -e .git ] && [ -n "$(git status --porcelain --untracked-files=no)" ]; then
     FAIRLEAD_COMMIT=$(git rev-parse --short=12 HEAD)-dirty
     export FAIRLEAD_COMMIT
@@ -14,5 +19,5 @@ if [ "$profile" != dev ]; then
 fi
 deploy/build/rocksdb.sh
 # Cargo enables the features of dev-dependencies only when a test is selected. Selecting the smallest one gives every
-# crate the features that it has under `cargo test`, so the demo, the tests and Jepsen share one build.
+# crate the features that it has under `cargo test`, so the tests, the suites and Jepsen share one build.
 exec cargo build --locked --workspace --bin fairlead --test tidy "$@"
