@@ -230,17 +230,43 @@ phase_rotate() {
   load_held "authorities of generation $(fl cert status | awk '/ CA / {print $3}' | sort -u | xargs), old ones trusted no longer"
 }
 
+# Runs a playbook while Ansible cannot reach the host $1.
+play_without() {
+  echo "$1 ansible_port=9" > "$run/unreachable.ini"
+  play "${@:2}" -i "$run/inventory.ini" -i "$run/unreachable.ini"
+}
+servers_are_intact() { voters_are "$(members servers | sort | xargs)"; }
+
 phase_quorum() {
-  local one lost
+  local one lost last
+  lost=$(members servers | tail -n +2) last=$(members servers | tail -n 1)
+  step "refused playbooks delete nothing"
+  ! play recover_quorum -e fairlead_survivor=flh1 && grep -q 'does not need recovery' "$last_play" || fail "a healthy cluster is recovered"
+  ! play recover_quorum -e fairlead_survivor=flh9 && grep -q 'Pass -e fairlead_survivor' "$last_play" || fail "an unknown survivor is accepted"
+  ! play recover_quorum -e fairlead_survivor=flh1 --limit "$last" || fail "a survivor outside --limit is accepted"
+  ! play_without flh1 recover_quorum -e fairlead_survivor=flh1 || fail "an unreachable survivor is accepted"
+  ! play remove_node -e "fairlead_node=$last" --limit "$last" && grep -q 'data is kept' "$last_play" || fail "a member is uninstalled"
+  servers_are_intact || fail "voters are $(voters)"
+  on flh1 systemctl stop fairlead-server
+  ! play recover_quorum -e fairlead_survivor=flh1 && grep -q 'does not need recovery' "$last_play" || fail "the others' quorum is ignored"
+  on flh1 systemctl start fairlead-server
+  within 30 "a server was emptied" servers_are_intact
+  held "with a quorum, a wrong or unreachable survivor, or --limit"
   step "two of three servers lost for good"
-  lost=$(members servers | tail -n +2)
+  within 60 "flh1 does not become the leader" move_leadership_to flh1
   load_begin $(members agents)
   for one in $lost; do on "$one" 'systemctl kill -s KILL fairlead-server; systemctl stop fairlead-server; rm -rf /var/lib/fairlead/server'; done
-  play recover_quorum -e fairlead_survivor=flh1 || fail "recover_quorum fails"
+  play_without "$last" recover_quorum -e fairlead_survivor=flh1 || fail "recover_quorum fails"
+  play recover_quorum -e fairlead_survivor=flh1 || fail "recover_quorum fails the second time"
   play site || fail "site fails"
   voters_are "$(members servers | sort | xargs)" || fail "voters are $(voters)"
   [ "$(fl get svc web -o 'jsonpath={.spec.clusterIP}')" = "$vip" ] || fail "the service is not what it was"
   load_held "$(voters) vote again"
+  step "a dead server is removed"
+  on "$last" systemctl stop fairlead-server fairlead-agent
+  play_without "$last" remove_node -e "fairlead_node=$last" -e fairlead_dead=true || fail "remove_node fails"
+  [ "$(fl status -o json | jq --arg name "$last" '[.members[], .nodes[] | select(.name == $name)] | length')" = 0 ] || fail "$last is left"
+  held "voters $(voters)"
 }
 
 phase_reset() {

@@ -3,23 +3,26 @@
 # Afterwards take it out of the inventory.
 - name: Validate the playbook arguments
   hosts: servers
-  any_errors_fatal: true
-  become: true
   gather_facts: false
-  ignore_unreachable: "{{ fairlead_dead | default(false) | bool }}"
-  vars:
-    fairlead_without: "{{ fairlead_node | default('') }}"
-  roles:
-    - role: fairlead.fairlead.fairlead
   tasks:
     - name: Validate the host name
       ansible.builtin.assert:
         that:
           - fairlead_node | default('') in groups['servers'] + groups['agents'] | default([])
-          - fairlead_server_names | length > 0
+          - groups['servers'] | difference([fairlead_node]) | length > 0
         fail_msg: "Pass -e fairlead_node=NAME, where NAME is a host in the inventory other than the last server"
         quiet: true
       run_once: true
+
+- name: Inspect the remaining servers
+  hosts: servers:!{{ fairlead_node | default('unnamed') }}
+  any_errors_fatal: true
+  become: true
+  gather_facts: false
+  vars:
+    fairlead_without: "{{ fairlead_node }}"
+  roles:
+    - role: fairlead.fairlead.fairlead
 
 - name: Update DNS resolvers on the remaining hosts
   hosts: servers:agents:!{{ fairlead_node | default('unnamed') }}
@@ -47,6 +50,13 @@
   become: true
   gather_facts: false
   tasks:
+    # The play before has no hosts if the other servers have failed, or --limit excludes them.
+    - name: Verify that the host has left the cluster
+      ansible.builtin.assert:
+        that: groups['servers'] | map('extract', hostvars) | selectattr('fairlead_removed', 'defined') | length > 0
+        fail_msg: No other server has removed this host from the cluster, so its data is kept
+        quiet: true
+
     - name: Uninstall Fairlead and delete its data
       ansible.builtin.include_role:
         name: fairlead.fairlead.fairlead

@@ -1,14 +1,7 @@
 ---
-- name: List the members
-  ansible.builtin.command:
-    argv: "{{ fairlead_cli_here + ['status', '--output', 'json'] }}"
-  register: server_lost
-  changed_when: false
-  failed_when: false
-
+# Uses the facts of the role fairlead's quorum.yml.
 - name: Make this server the only member
-  when: >-
-    server_lost.rc != 0 or (server_lost.stdout | from_json).members | selectattr('leader') | length == 0
+  when: fairlead_quorum_voters != [inventory_hostname]
   block:
     - name: Stop the server
       ansible.builtin.systemd_service:
@@ -55,4 +48,4 @@
     - "'no member called' not in server_removed.stderr"
   loop: "{{ (server_before + fairlead_server_names) | unique | reject('equalto', inventory_hostname) | list }}"
   vars:
-    server_before: "{{ (server_lost.stdout | from_json).members | map(attribute='name') | list if server_lost.rc == 0 else [] }}"
+    server_before: "{{ (server_alone.stdout | from_json).members | map(attribute='name') | list }}"
