@@ -1,12 +1,12 @@
 //! The settings of the two allocators: jemalloc for Rust, and the C library's for RocksDB.
 
-use tikv_jemallocator::Jemalloc;
-
+#[cfg(feature = "jemalloc")]
 #[global_allocator]
-static ALLOCATOR: Jemalloc = Jemalloc;
+static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// jemalloc's settings, which the variable `_RJEM_MALLOC_CONF` overrides. By default it has four arenas per core, and each arena
 /// and thread keeps free memory of its own.
+#[cfg(feature = "jemalloc")]
 #[allow(unsafe_code, reason = "jemalloc finds its settings by this symbol's name")]
 #[unsafe(export_name = "_rjem_malloc_conf")]
 static ALLOCATOR_SETTINGS: &[u8; 46] = b"narenas:1,dirty_decay_ms:2000,tcache_max:1024\0";

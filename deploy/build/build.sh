@@ -9,7 +9,7 @@ if [ "$profile" = demo ]; then
   # A first build is the longest wait of a new user, and the demo needs no speed.
   deploy/build/rocksdb.sh
   CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 \
-    exec cargo build --locked --package fairlead --bin fairlead "$@"
+    exec cargo build --locked --package fairlead --bin fairlead --no-default-features "$@"
 elif [ "$profile" != dev ]; then
   if [ -z "${FAIRLEAD_COMMIT:-}" ] && [ -e .git ] && [ -n "$(git status --porcelain --untracked-files=no)" ]; then
     FAIRLEAD_COMMIT=$(git rev-parse --short=12 HEAD)-dirty
