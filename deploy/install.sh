@@ -48,7 +48,12 @@ refuse_packaged_binary() {
 # Prints the directory with the unit files that run the binary in $bin_dir, if they are installed.
 find_units() {
   lib=${bin_dir%/*}/lib
-  [ "$(readlink -f /usr/bin/fairlead)" != "$bin_dir/fairlead" ] || lib=/usr/lib
+  if [ "$(readlink -f /usr/bin/fairlead)" = "$bin_dir/fairlead" ]; then
+    lib=/usr/lib
+  else
+    # This host's own units run another binary.
+    case $(readlink -f "$lib") in /lib | /usr/lib) return 0 ;; esac
+  fi
   [ ! -e "$lib/systemd/system/fairlead-agent.service" ] || echo "$lib"
 }
 

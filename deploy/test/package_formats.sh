@@ -43,6 +43,8 @@ test_install_script() {
   expect "init creates a cluster" inside fairlead init --address "$host" --skip-checks
   expect "its units are made outdated" sh_in "cp $unit /root/unit && sed -i 's/^Description=.*/Description=old/' $unit &&
     rm /usr/lib/systemd/system/fairlead-drain.service && systemctl daemon-reload"
+  expect "it installs a second binary" inside sh /root/release/install.sh --bin-dir /opt /root/release
+  expect "which leaves the units alone" inside grep -x Description=old "$unit"
   expect "it upgrades" inside sh /root/release/install.sh /root/release
   expect "the units are those of the release" sh_in "cmp $unit /root/unit && systemctl cat fairlead-drain"
   expect "systemd has read them" test "$(show fairlead-agent Description)" != old
