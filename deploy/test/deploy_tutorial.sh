@@ -292,6 +292,7 @@ phase_pod_network() {
   said 'flh3 *10\.200\.2\.0/24 *ok: .* VXLAN'
   $hosts cut flh2
   $hosts boot flh2
+  on flh2 "resolvectl dns eth0 $upstream; resolvectl domain eth0 outside.test"
   within 60 "flh2 has no routes after a reboot" on flh2 'ip route get 10.200.2.9 | grep -q fairlead-vxlan'
   succeeds flh3 'fairlead leave'
   is_unchanged flh3 || fail "flh3 is not as it was before"
@@ -306,5 +307,6 @@ phase_pod_network() {
   succeeds flh1 'fairlead leave --force'
   # shellcheck disable=SC2086
   withdraw $three
+  play reset -e fairlead_confirm=reset || fail "reset fails"
   held "it keeps the range and sets the transport"
 }
