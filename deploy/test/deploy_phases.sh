@@ -212,6 +212,8 @@ phase_backup() {
   for one in $(members agents); do
     on "$one" 'systemctl kill -s KILL fairlead-server fairlead-agent 2> /dev/null; systemctl stop fairlead-server fairlead-agent 2> /dev/null; rm -rf /var/lib/fairlead/* /etc/fairlead/admin.yaml'
   done
+  refused "limit excludes" play restore -e "fairlead_backup=$file" --limit flh1
+  on flh1 'mkdir /var/lib/fairlead/server.restored && touch /var/lib/fairlead/server.restored/of-another-snapshot'
   play restore -e "fairlead_backup=$file" || fail "restore fails"
   state | diff "$run/state" - || fail "the state is not what was saved"
   within 60 "not all endpoints are ready" endpoints_are "$(members agents | wc -l)"
@@ -232,32 +234,48 @@ phase_rotate() {
 
 # Runs a playbook while Ansible cannot reach the host $1.
 play_without() {
-  echo "$1 ansible_port=9" > "$run/unreachable.ini"
-  play "${@:2}" -i "$run/inventory.ini" -i "$run/unreachable.ini"
+  local status=0
+  echo "$1 ansible_port=9 ansible_ssh_args=-oControlPath=none" > "$run/unreachable.ini"
+  play "${@:2}" -i "$run/inventory.ini" -i "$run/unreachable.ini" || status=$?
+  [ "$2" = remove_node ] || grep -q "$1.*UNREACHABLE" "$last_play" || fail "Ansible has reached $1"
+  return "$status"
 }
+# refused TEXT COMMAND…: the playbook must fail, with this text in its output.
+refused() { ! "${@:2}" && grep -q "$1" "$last_play" || fail "not refused with '$1': ${*:2}"; }
 servers_are_intact() { voters_are "$(members servers | sort | xargs)"; }
 
 phase_quorum() {
   local one lost last
   lost=$(members servers | tail -n +2) last=$(members servers | tail -n 1)
   step "refused playbooks delete nothing"
-  ! play recover_quorum -e fairlead_survivor=flh1 && grep -q 'does not need recovery' "$last_play" || fail "a healthy cluster is recovered"
-  ! play recover_quorum -e fairlead_survivor=flh9 && grep -q 'Pass -e fairlead_survivor' "$last_play" || fail "an unknown survivor is accepted"
-  ! play recover_quorum -e fairlead_survivor=flh1 --limit "$last" || fail "a survivor outside --limit is accepted"
-  ! play_without flh1 recover_quorum -e fairlead_survivor=flh1 || fail "an unreachable survivor is accepted"
-  ! play remove_node -e "fairlead_node=$last" --limit "$last" && grep -q 'data is kept' "$last_play" || fail "a member is uninstalled"
+  refused "does not need recovery" play recover_quorum -e fairlead_survivor=flh1
+  refused "does not need recovery" play recover_quorum -e fairlead_survivor=flh1 --check
+  refused "Pass -e fairlead_survivor" play recover_quorum -e fairlead_survivor=flh9
+  refused "Pass -e fairlead_survivor" play recover_quorum -e fairlead_survivor=flh1 --limit "$last"
+  refused "limit excludes" play recover_quorum -e fairlead_survivor=flh1 --limit flh1
+  refused UNREACHABLE play_without flh1 recover_quorum -e fairlead_survivor=flh1
+  refused "data is kept" play remove_node -e "fairlead_node=$last" --limit "$last"
+  refused "limit excludes" play rotate_certs -e fairlead_retire=true --limit flh1
+  refused UNREACHABLE play_without flh1 add_node
+  ! grep -q 'Prepare every host' "$last_play" || fail "add_node goes on without its health check"
+  refused "Report failed health checks" play_without flh1 check
+  play remove_node -e "fairlead_node=$last" --check || fail "remove_node --check fails"
+  for one in $(members servers); do on "$one" 'mv /etc/fairlead/admin.yaml /root'; done
+  refused "runs but does not answer" play recover_quorum -e fairlead_survivor=flh1
+  for one in $(members servers); do on "$one" 'mv /root/admin.yaml /etc/fairlead'; done
   servers_are_intact || fail "voters are $(voters)"
   on flh1 systemctl stop fairlead-server
-  ! play recover_quorum -e fairlead_survivor=flh1 && grep -q 'does not need recovery' "$last_play" || fail "the others' quorum is ignored"
+  refused "does not need recovery" play recover_quorum -e fairlead_survivor=flh1
   on flh1 systemctl start fairlead-server
   within 30 "a server was emptied" servers_are_intact
-  held "with a quorum, a wrong or unreachable survivor, or --limit"
+  held "with a quorum, a wrong survivor, unreachable servers, no credentials or --limit"
   step "two of three servers lost for good"
   within 60 "flh1 does not become the leader" move_leadership_to flh1
   load_begin $(members agents)
   for one in $lost; do on "$one" 'systemctl kill -s KILL fairlead-server; systemctl stop fairlead-server; rm -rf /var/lib/fairlead/server'; done
   play_without "$last" recover_quorum -e fairlead_survivor=flh1 || fail "recover_quorum fails"
   play recover_quorum -e fairlead_survivor=flh1 || fail "recover_quorum fails the second time"
+  refused "limit excludes flh1" play site --limit '!flh1'
   play site || fail "site fails"
   voters_are "$(members servers | sort | xargs)" || fail "voters are $(voters)"
   [ "$(fl get svc web -o 'jsonpath={.spec.clusterIP}')" = "$vip" ] || fail "the service is not what it was"

@@ -3,6 +3,7 @@
 - name: Check cluster health before the change
   hosts: servers
   any_errors_fatal: true
+  max_fail_percentage: 0
   become: true
   gather_facts: false
   roles:

@@ -3,6 +3,7 @@
 - name: Prepare every host
   hosts: servers:agents
   any_errors_fatal: true
+  max_fail_percentage: 0
   become: true
   gather_facts: true
   gather_subset: ["!all", "!min", hardware, virtual]

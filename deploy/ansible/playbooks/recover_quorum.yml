@@ -8,10 +8,10 @@
   roles:
     - role: fairlead.fairlead.fairlead
 
-# A refusal must stop every host, or the next play would empty the others. A task with run_once does that, and unlike
-# any_errors_fatal it tolerates unreachable hosts.
+# A refusal on any host must end the playbook. Unlike any_errors_fatal, max_fail_percentage tolerates unreachable hosts.
 - name: Check that a recovery is needed
   hosts: servers
+  max_fail_percentage: 0
   become: true
   gather_facts: false
   ignore_unreachable: true
@@ -23,6 +23,13 @@
         quiet: true
       run_once: true
 
+    - name: Refuse a partial run
+      ansible.builtin.include_role:
+        name: fairlead.fairlead.fairlead
+        tasks_from: no_limit
+      vars:
+        fairlead_required_hosts: "{{ groups['servers'] }}"
+
     - name: Ask each server for a quorum
       ansible.builtin.include_role:
         name: fairlead.fairlead.fairlead
@@ -31,23 +38,33 @@
     # After an interrupted run, the survivor is a quorum by itself.
     - name: Verify that the quorum is lost
       ansible.builtin.assert:
-        that: >-
-          ansible_play_hosts_all | map('extract', hostvars, 'fairlead_quorum_voters') | select | reject('equalto', [fairlead_survivor])
-          | length == 0
+        that: fairlead_quorum_voters in [[], [fairlead_survivor]]
         fail_msg: The cluster has a leader and a quorum, so it does not need recovery
         quiet: true
-      run_once: true
+
+- name: Test the survivor's data while the others still have theirs
+  hosts: "{{ fairlead_survivor | default('unnamed') }}"
+  max_fail_percentage: 0
+  become: true
+  gather_facts: false
+  tasks:
+    - name: Preview the recovery
+      ansible.builtin.include_role:
+        name: fairlead.fairlead.server
+        tasks_from: preview_recovery
+      when: fairlead_quorum_voters != [inventory_hostname] and not ansible_check_mode
 
 - name: Stop the lost servers that are still reachable
   hosts: servers:!{{ fairlead_survivor | default('unnamed') }}
+  max_fail_percentage: 0
   become: true
   gather_facts: false
   ignore_unreachable: true
   tasks:
     - name: Stop the server and move its data aside
       ansible.builtin.include_role:
-        name: fairlead.fairlead.server
-        tasks_from: empty
+        name: fairlead.fairlead.fairlead
+        tasks_from: empty_server
 
 - name: Make the survivor the only member
   hosts: "{{ fairlead_survivor | default('unnamed') }}"
@@ -60,3 +77,4 @@
       ansible.builtin.include_role:
         name: fairlead.fairlead.server
         tasks_from: recover
+      when: not ansible_check_mode

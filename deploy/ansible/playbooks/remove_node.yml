@@ -3,6 +3,7 @@
 # Afterwards take it out of the inventory.
 - name: Validate the playbook arguments
   hosts: servers
+  max_fail_percentage: 0
   gather_facts: false
   tasks:
     - name: Validate the host name
@@ -17,6 +18,7 @@
 - name: Inspect the remaining servers
   hosts: servers:!{{ fairlead_node | default('unnamed') }}
   any_errors_fatal: true
+  max_fail_percentage: 0
   become: true
   gather_facts: false
   vars:
@@ -35,6 +37,7 @@
 
 - name: Remove the host from the cluster
   hosts: servers:!{{ fairlead_node | default('unnamed') }}
+  any_errors_fatal: true
   become: true
   gather_facts: false
   vars:
@@ -53,7 +56,7 @@
     # The play before has no hosts if the other servers have failed, or --limit excludes them.
     - name: Verify that the host has left the cluster
       ansible.builtin.assert:
-        that: groups['servers'] | map('extract', hostvars) | selectattr('fairlead_removed', 'defined') | length > 0
+        that: groups['servers'] | map('extract', hostvars) | selectattr('fairlead_left', 'defined') | length > 0
         fail_msg: No other server has removed this host from the cluster, so its data is kept
         quiet: true
 

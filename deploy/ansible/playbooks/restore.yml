@@ -19,11 +19,19 @@
 - name: Verify the snapshot while the servers still run
   hosts: servers
   any_errors_fatal: true
+  max_fail_percentage: 0
   become: true
   gather_facts: false
   roles:
     - role: fairlead.fairlead.fairlead
   tasks:
+    - name: Refuse a partial run
+      ansible.builtin.include_role:
+        name: fairlead.fairlead.fairlead
+        tasks_from: no_limit
+      vars:
+        fairlead_required_hosts: "{{ groups['servers'] }}"
+
     - name: Upload and verify the snapshot
       ansible.builtin.include_role:
         name: fairlead.fairlead.server
@@ -32,6 +40,7 @@
 - name: Stop the servers
   hosts: servers
   any_errors_fatal: true
+  max_fail_percentage: 0
   become: true
   gather_facts: false
   tasks:
@@ -43,6 +52,7 @@
 - name: Restore the servers from the snapshot
   hosts: servers
   any_errors_fatal: true
+  max_fail_percentage: 0
   become: true
   gather_facts: false
   roles:

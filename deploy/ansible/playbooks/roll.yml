@@ -3,6 +3,7 @@
 - name: Plan the rolling update of the servers
   hosts: servers
   any_errors_fatal: true
+  max_fail_percentage: 0
   become: true
   gather_facts: false
   roles:
@@ -30,6 +31,7 @@
 - name: Plan the rolling update of the agents
   hosts: agents
   any_errors_fatal: true
+  max_fail_percentage: 0
   become: true
   gather_facts: false
   roles:

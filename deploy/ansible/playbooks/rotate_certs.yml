@@ -2,9 +2,23 @@
 # New authorities, and new certificates of everybody: servers by themselves, the administrator's here, nodes' by joining anew, a fifth
 # at a time. With -e fairlead_retire=true the old authorities are trusted no longer: users whose configuration an old one signed
 # need a new one (`fairlead user create`). Traffic goes on. Broken off, it goes on where it was when run again.
+- name: Check that every host gets a new certificate before the old CAs are retired
+  hosts: servers:agents
+  max_fail_percentage: 0
+  gather_facts: false
+  tasks:
+    - name: Refuse a partial run
+      ansible.builtin.include_role:
+        name: fairlead.fairlead.fairlead
+        tasks_from: no_limit
+      vars:
+        fairlead_required_hosts: "{{ groups['servers'] + groups['agents'] | default([]) }}"
+      when: fairlead_retire | default(false) | bool
+
 - name: Rotate the CAs
   hosts: servers
   any_errors_fatal: true
+  max_fail_percentage: 0
   become: true
   gather_facts: false
   roles:
@@ -33,6 +47,7 @@
 - name: Retire the old CAs
   hosts: servers
   any_errors_fatal: true
+  max_fail_percentage: 0
   become: true
   gather_facts: false
   roles:

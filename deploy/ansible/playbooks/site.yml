@@ -1,11 +1,13 @@
 ---
 # A cluster as the inventory says: two groups, `servers` and `agents`. It may be run at any time, and again after it broke off.
+# Plays set max_fail_percentage too, because any_errors_fatal alone lets later plays run on other hosts if one was unreachable.
 - name: Prepare every host
   ansible.builtin.import_playbook: fairlead.fairlead.prepare
 
 - name: Bootstrap or join the cluster
   hosts: servers
   any_errors_fatal: true
+  max_fail_percentage: 0
   become: true
   gather_facts: false
   roles:
@@ -14,6 +16,7 @@
 - name: Join the nodes
   hosts: agents
   any_errors_fatal: true
+  max_fail_percentage: 0
   become: true
   gather_facts: false
   roles:
@@ -25,6 +28,7 @@
 - name: Configure the address pools and the pod network
   hosts: servers
   any_errors_fatal: true
+  max_fail_percentage: 0
   become: true
   gather_facts: false
   tasks:
@@ -43,6 +47,7 @@
 - name: Configure DNS resolution for Services
   hosts: servers:agents
   any_errors_fatal: true
+  max_fail_percentage: 0
   become: true
   gather_facts: false
   roles:
@@ -51,6 +56,7 @@
 - name: Create the container engines' networks
   hosts: agents
   any_errors_fatal: true
+  max_fail_percentage: 0
   become: true
   gather_facts: false
   tasks:

@@ -4,6 +4,7 @@
 - name: Upload Fairlead to every host
   hosts: servers:agents
   any_errors_fatal: true
+  max_fail_percentage: 0
   become: true
   gather_facts: false
   roles:

@@ -1,5 +1,8 @@
 ---
-# Of all servers the first that is reached asks.
+# Takes unreachable servers out of the play, so that run_once chooses another.
+- name: Connect to the servers
+  ansible.builtin.ping:
+
 - name: Check cluster health
   ansible.builtin.command:
     argv: "{{ fairlead_cli + (['check'] if fairlead_agent_names else ['status']) }}"

@@ -5,6 +5,7 @@
   register: fairlead_nodes
   run_once: true
   changed_when: false
+  check_mode: false
 
 - name: Delete the Node object
   ansible.builtin.command:

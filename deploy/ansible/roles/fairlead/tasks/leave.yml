@@ -6,6 +6,7 @@
   register: fairlead_in
   run_once: true
   changed_when: false
+  check_mode: false
 
 - name: Drain the node
   ansible.builtin.command:
@@ -35,3 +36,7 @@
   delay: 3
   until: fairlead_removed.rc == 0
   when: (fairlead_in.stdout | from_json).members | selectattr('name', 'equalto', fairlead_without) | length > 0
+
+- name: Record that the host has left
+  ansible.builtin.set_fact:
+    fairlead_left: true

@@ -7,6 +7,7 @@
   register: fairlead_quorum_read
   changed_when: false
   failed_when: false
+  check_mode: false
 
 - name: List the members
   ansible.builtin.command:
@@ -14,10 +15,24 @@
   register: fairlead_quorum_status
   changed_when: false
   failed_when: false
+  check_mode: false
+
+- name: Gather Fairlead host facts
+  fairlead.fairlead.host_info:
+  register: fairlead_quorum_host
+
+# The status needs no quorum. If it fails too, the failed read proves nothing.
+- name: Check that a running server answers
+  ansible.builtin.assert:
+    that: fairlead_quorum_status.rc | default(1) == 0
+    fail_msg: >-
+      The server runs but does not answer, so it may have a quorum. Repair {{ fairlead_admin }}, or stop the server if it is
+      broken. {{ fairlead_quorum_status.stderr | default('') }}
+    quiet: true
+  when: fairlead_quorum_host.server.active | default(false) or fairlead_quorum_read.rc | default(1) == 0
 
 - name: Record the voters of the quorum
   ansible.builtin.set_fact:
     fairlead_quorum_voters: >-
-      {{ [] if fairlead_quorum_read.rc | default(1) != 0
-         else ['unknown'] if fairlead_quorum_status.rc | default(1) != 0
-         else (fairlead_quorum_status.stdout | from_json).members | selectattr('voter') | map(attribute='name') | list }}
+      {{ (fairlead_quorum_status.stdout | from_json).members | selectattr('voter') | map(attribute='name') | list
+         if fairlead_quorum_read.rc | default(1) == 0 else [] }}

@@ -1,4 +1,15 @@
 ---
+# A server outside --limit may have a cluster's data.
+- name: Refuse to bootstrap on only some servers
+  ansible.builtin.include_role:
+    name: fairlead.fairlead.fairlead
+    tasks_from: no_limit
+  vars:
+    fairlead_required_hosts: "{{ fairlead_server_names }}"
+  when:
+    - server_founding
+    - not ansible_check_mode
+
 - name: Bootstrap the cluster
   ansible.builtin.include_tasks: found.yml
   when:

@@ -17,8 +17,7 @@
         argv: >-
           {{ ['/usr/bin/fairlead', 'snapshot'] + server_snapshot_arguments
              + (['--identity', '/run/fairlead-restore.identity'] if fairlead_backup_identity else []) }}
-        creates: "{{ server_snapshot_creates | default(omit) }}"
-      changed_when: server_snapshot_creates is defined
+      changed_when: server_snapshot_arguments | first == 'restore'
   always:
     - name: Remove the identity file
       ansible.builtin.file:

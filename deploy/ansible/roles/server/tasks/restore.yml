@@ -1,10 +1,15 @@
 ---
+# It may be from another snapshot.
+- name: Remove what an interrupted restore has left
+  ansible.builtin.file:
+    path: /var/lib/fairlead/server.restored
+    state: absent
+
 - name: Restore the snapshot to a temporary directory
   ansible.builtin.include_tasks: read_snapshot.yml
   vars:
     server_snapshot_arguments: [restore, /etc/fairlead/restore.snapshot, --data-dir, /var/lib/fairlead/server.restored,
                                 --name, "{{ inventory_hostname }}", --initial-cluster, "{{ server_inventory_list }}"]
-    server_snapshot_creates: /var/lib/fairlead/server.restored
 
 # By the moment, so that a second restore keeps what the first one made, too.
 - name: Move the existing data directory aside

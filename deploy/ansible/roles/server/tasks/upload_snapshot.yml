@@ -1,4 +1,10 @@
 ---
+- name: Check that the data directory can be moved aside
+  ansible.builtin.assert:
+    that: "'/var/lib/fairlead/server' not in (ansible_facts.mounts | default([]) | map(attribute='mount') | list)"
+    fail_msg: /var/lib/fairlead/server is a mount point. Mount the disk at /var/lib/fairlead instead, or restore by hand
+    quiet: true
+
 - name: Upload the snapshot
   ansible.builtin.copy:
     src: "{{ fairlead_backup }}"
