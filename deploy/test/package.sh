@@ -116,7 +116,7 @@ mount -t overlay overlay -o "lowerdir=$root,upperdir=$run/up,workdir=$run/work" 
 ) &
 pid=$!
 disown $pid
-for _ in $(seq 300); do leader=$(pgrep -P $pid || true); [ -z "$leader" ] || break; sleep 0.1; done
+for _ in $(seq 300); do leader=$(pgrep -P $pid -x systemd || true); [ -z "$leader" ] || break; sleep 0.1; done
 [ -n "$leader" ] || { cat "$run/log"; exit 1; }
 until_true "it is up" 60 sh_in 'systemctl is-system-running | grep -Eqx "running|degraded"'
 
