@@ -32,7 +32,7 @@ help: ## list the targets
 
 demo: ## run a demo with three servers, three nodes, an nginx Service, a LoadBalancer address and failovers (needs root)
 	@$(PREPARE) build run demo $(if $(filter ipvs,$(MODE)),vm) $(filter kubectl,$(CLIENT))
-	@$(BUILD) demo
+	@$(BUILD) $(if $(filter ipvs,$(MODE)),dev,demo)
 	@deploy/demo/demo.sh $(TARGET)/debug/fairlead
 
 test: ## run all tests (needs root; FILTER='test(dns)' selects tests; SKIP_UNIT=1 skips those that `make check` runs)
