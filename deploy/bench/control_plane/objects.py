@@ -2,10 +2,11 @@
 
 import json
 from dataclasses import dataclass
-from ipaddress import IPv4Address
+from ipaddress import IPv4Network
 
 # The node of the real agent or of kube-proxy.
 NODE = "node"
+POD_RANGE = IPv4Network("10.244.0.0/16")
 TARGET_PORT = 8080
 
 Request = dict[str, str]
@@ -61,7 +62,7 @@ class Pod:
 
     @property
     def address(self) -> str:
-        return str(IPv4Address("10.244.0.2") + self.number)
+        return str(POD_RANGE[2 + self.number])
 
     def running(self) -> dict[str, object]:
         return {"phase": "Running", "podIP": self.address, "podIPs": [{"ip": self.address}], **readiness(True)}

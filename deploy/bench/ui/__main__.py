@@ -5,12 +5,14 @@ Exits with 1 if a write fails or a page does not show it. A missed target is onl
 
 import argparse
 import os
+import socket
 import sys
 import tempfile
 import time
 from functools import partial
 from pathlib import Path
 
+from deploy.bench.control_plane.objects import POD_RANGE, TARGET_PORT
 from deploy.bench.control_plane.stack import Bench, FairleadStack
 from deploy.bench.lib.figures import Figures
 from deploy.bench.lib.lab import Lab, output_of
@@ -53,9 +55,13 @@ def measure(bench: Bench, case: ui_cases.Case, options: Options) -> Figures:
     stack, figures = FairleadStack(bench), Figures()
     # Without this directory, the pages would show the node as failing.
     stack.cluster.no_workloads.mkdir()
+    # The pods must exist, or the agent's path probes would show their Services as failing.
+    stack.node.configure(f"route add local {POD_RANGE} dev lo")
+    with stack.node.entered():
+        pods = socket.create_server(("", TARGET_PORT))
     stack.start_proxy()
     try:
-        with Browser() as browser:
+        with pods, Browser() as browser:
             CaseRun(stack, Probe(browser), case, options, figures).run()
     except BrowserError as error:
         raise Failure(str(error)) from error
