@@ -144,7 +144,7 @@ bench-programs:
 	@$(BUILD) release
 	$(PORTABLE) cargo build --profile bench --locked --package fairlead-load --examples --config profile.bench.package.k8s-openapi.opt-level=0
 
-bench-dataplane: ## benchmark rule updates in each data plane with 1,000 to 45,000 Services (needs root; takes several minutes)
+bench-dataplane: ## benchmark rule updates in each data plane with 1,000 to 45,000 Services (needs root; takes 20 minutes)
 	@$(PREPARE) build run vm
 	@$(BUILD) release
 	$(PORTABLE) cargo build --profile bench --locked --package fairlead-agent --example dataplane --example ipvs
