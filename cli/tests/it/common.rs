@@ -237,10 +237,18 @@ impl Cluster {
     /// Builds a `fairlead` client command that is configured with all servers.
     pub fn cli(&self) -> Command {
         let addresses: Vec<_> = (0..self.names.len()).map(|index| self.grpc(index)).collect();
+        let mut command = self.cli_without_servers();
+        if self.admin.is_none() {
+            command.args(["--server", &addresses.join(",")]);
+        }
+        command
+    }
+
+    fn cli_without_servers(&self) -> Command {
         let mut command = self.fairlead();
         match &self.admin {
             Some(config) => command.arg("--config").arg(config),
-            None => command.args(["--insecure", "--server", &addresses.join(",")]),
+            None => command.arg("--insecure"),
         };
         command
     }
@@ -272,16 +280,23 @@ impl Cluster {
         })
     }
 
-    /// Waits up to 60 s until the `default` namespace can be read.
+    /// Waits up to 60 s until the `default` namespace can be read through every started server.
+    ///
+    /// One answer is not enough: a majority can serve before the last server has written its files or opened its ports.
     pub fn wait_ready(&self) {
         let deadline = Instant::now() + Duration::from_secs(60);
-        loop {
-            let output = self.run(&["get", "namespace", "default"], "");
-            if output.status.success() {
-                return;
+        for index in (0..self.servers.len()).filter(|index| self.servers[*index].is_some()) {
+            let mut command = self.cli_without_servers();
+            command.args(["--server", &self.grpc(index), "get", "namespace", "default"]);
+            loop {
+                let output = run(&mut command, "");
+                if output.status.success() {
+                    break;
+                }
+                let (name, error) = (&self.names[index], text(&output.stderr));
+                assert!(Instant::now() < deadline, "{name} is not ready: {error}\n{}", self.logs());
+                std::thread::sleep(Duration::from_millis(50));
             }
-            assert!(Instant::now() < deadline, "not ready: {}\n{}", text(&output.stderr), self.logs());
-            std::thread::sleep(Duration::from_millis(50));
         }
     }
 

@@ -108,7 +108,7 @@ fn new_leader_continues_the_status() {
     register_pod(&cluster, 1);
     wait_for_ready_column(&cluster, " 1/2 ");
     let leader = cluster.leader();
-    cluster.servers[leader].as_mut().unwrap().kill_9();
+    cluster.servers[leader].take().unwrap().kill_9();
     cluster.wait_ready();
     register_pod(&cluster, 2);
     wait_for_ready_column(&cluster, " 2/2 ");
