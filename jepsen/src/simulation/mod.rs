@@ -22,12 +22,13 @@ use crate::workload::{self, RunContext, lists, registers, set};
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::simulation::{self, Duplex, IoFuture, Network, Port};
 use faults::FaultInjector;
+use std::collections::BTreeSet;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Command, Output};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 use turmoil::net::{TcpListener, TcpStream};
@@ -297,25 +298,23 @@ fn guarantees_hold_in_simulation() {
         return;
     }
     let (first, count) = (env_number("SEED", 1), env_number("SIMULATIONS", 4));
-    let next = AtomicU64::new(first);
+    // The first seed runs twice, to show that a seed reproduces its run.
+    let seeds = Mutex::new(std::iter::once(first).chain(first..first + count));
+    let summaries = Mutex::new(Vec::new());
     std::thread::scope(|scope| {
         for _ in 0..std::thread::available_parallelism().map_or(1, usize::from) {
             scope.spawn(|| {
-                loop {
-                    let seed = next.fetch_add(1, Ordering::Relaxed);
-                    if seed >= first + count {
-                        return;
-                    }
-                    println!("{}", run_summary(TEST, seed));
+                for seed in std::iter::from_fn(|| seeds.locked().next()) {
+                    let summary = run_summary(TEST, seed);
+                    println!("{summary}");
+                    summaries.locked().push((seed, summary));
                 }
             });
         }
     });
-}
-
-#[test]
-fn same_seed_reproduces_run() {
-    const TEST: &str = "simulation::guarantees_hold_in_simulation";
-    assert_eq!(run_summary(TEST, 1), run_summary(TEST, 1));
-    assert_ne!(run_summary(TEST, 1), run_summary(TEST, 2));
+    let mut summaries = summaries.locked();
+    summaries.sort();
+    assert_eq!(summaries[0], summaries[1], "the same seed gave two different runs");
+    let traces: BTreeSet<_> = summaries.iter().map(|(_, summary)| summary.split_once(": ").unwrap().1).collect();
+    assert_eq!(traces.len() as u64, count, "two seeds gave the same run");
 }
