@@ -11,13 +11,21 @@ start_upstream() {
     --address='/#/' --host-record="$2,$3" --pid-file="$run/upstream-$1.pid"
 }
 
+configure_link() { on flh2 "resolvectl dns eth0 $upstream; resolvectl domain eth0 outside.test"; }
+
+# boot_host HOST: a link's name server does not survive a reboot, so this sets it again, as DHCP would.
+boot_host() {
+  $hosts boot "$1"
+  [ "$1" != flh2 ] || configure_link
+}
+
 # Gives the first three hosts the same upstream: as a global DNS=, as a link's name server, and in /etc/resolv.conf.
 configure_resolvers() {
   $hosts from ip address add "$vpn_upstream/24" dev br0
   start_upstream "$upstream" www.outside.test 192.0.2.80
   start_upstream "$vpn_upstream" wiki.vpn.test 192.0.2.81
   on flh1 "printf 'DNS=$upstream\nDomains=outside.test\n' >> /etc/systemd/resolved.conf; systemctl restart systemd-resolved"
-  on flh2 "resolvectl dns eth0 $upstream; resolvectl domain eth0 outside.test"
+  configure_link
   on flh3 "printf 'nameserver $upstream\nsearch outside.test\noptions rotate\n' >> /etc/resolv.conf"
   local host
   for host in $three; do resolver_state "$host" > "$run/resolver-$host"; done

@@ -37,8 +37,7 @@ mishap_leader() {
   leaves flh1
   load_held "no request fails"
   step "a reboot without the first host, which then joins again"
-  for host in flh2 flh3; do $hosts cut "$host"; $hosts boot "$host"; done
-  on flh2 "resolvectl dns eth0 $upstream; resolvectl domain eth0 outside.test"
+  for host in flh2 flh3; do $hosts cut "$host"; boot_host "$host"; done
   within 60 "the others do not return" ready_nodes_are flh2 "flh2 flh3"
   refuses flh1 "fairlead join --role server $server_token" "no server is reachable" --print-join-command
   server_token=$(on flh2 fairlead token create --role server --print-join-command | awk '{print $NF}')
@@ -69,7 +68,7 @@ mishap_power() {
   for at in 4 5; do
     interrupt flh3 "fairlead join --role server $server_token" "$at" 0.2
     $hosts cut flh3
-    $hosts boot flh3
+    boot_host flh3
     join_server flh3
     voters_are_on flh1 "$three" || fail "the join that lost power at step $at made no voter"
     leaves flh3

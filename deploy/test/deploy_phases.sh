@@ -144,7 +144,7 @@ phase_upgrade() {
   ) &
   ! play upgrade -e "fairlead_file=$run/fairlead-newer" || fail "upgrade says that all is well without flh3"
   wait $!
-  $hosts boot flh3
+  boot_host flh3
   play upgrade -e "fairlead_file=$run/fairlead-newer" || fail "upgrade does not go on"
   versions_are "$new" || fail "not every host runs $new"
   # Requests to the dead host's own endpoint fail until its lease is over: those are counted, and none later.
@@ -189,7 +189,7 @@ phase_power() {
       on "$other" curl -sf --max-time 25 http://web.default.svc.cluster.local/ > /dev/null || fail "$other finds no names without $one"
     done
     sleep $((late / 2))
-    $hosts boot "$one"
+    boot_host "$one"
     within 120 "the cluster is not well after $one came back" fl_try check
     within 60 "its endpoint does not come back" endpoints_are "$(members agents | wc -l)"
     sleep 3

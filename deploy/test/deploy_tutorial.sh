@@ -103,8 +103,7 @@ follow_tutorial() {
   held "every host reaches every endpoint"
   step "reboot of all hosts"
   for host in $three; do $hosts cut "$host"; done
-  for host in $three; do $hosts boot "$host"; done
-  on flh2 "resolvectl dns eth0 $upstream; resolvectl domain eth0 outside.test"
+  for host in $three; do boot_host "$host"; done
   for host in $three; do within 90 "$host does not reach every endpoint after the reboot" serves "$host" http://hello/ "$three"; done
   within 60 "the cluster is not well after the reboot" is_well flh1
   held "nodes, names and the exposed unit are back"
@@ -112,7 +111,7 @@ follow_tutorial() {
   $hosts cut flh1
   for host in flh2 flh3; do within 20 "$host still uses the dead host" serves "$host" http://hello/ "flh2 flh3"; done
   run_section "Pull a plug"
-  $hosts boot flh1
+  boot_host flh1
   within 90 "the first host does not return" serves flh2 http://hello/ "$three"
   held "the others serve the name and the address, and it returns"
   step "leave"
@@ -291,8 +290,7 @@ phase_pod_network() {
   succeeds flh1 'fairlead network status'
   said 'flh3 *10\.200\.2\.0/24 *ok: .* VXLAN'
   $hosts cut flh2
-  $hosts boot flh2
-  on flh2 "resolvectl dns eth0 $upstream; resolvectl domain eth0 outside.test"
+  boot_host flh2
   within 60 "flh2 has no routes after a reboot" on flh2 'ip route get 10.200.2.9 | grep -q fairlead-vxlan'
   succeeds flh3 'fairlead leave'
   is_unchanged flh3 || fail "flh3 is not as it was before"
