@@ -13,7 +13,7 @@ pub mod network;
 pub(crate) mod prefix_history;
 pub(crate) mod time_budget;
 
-use crate::plan::Plane;
+use crate::plan::{Desired, DiffStyle, Plane};
 use std::time::Duration;
 
 #[cfg(not(without_compat))]
@@ -42,6 +42,14 @@ pub trait Kernel<P: Plane>: Send + Sync {
     /// Returns [`KernelError`] if the state cannot be read.
     fn audit(&self) -> Result<P::Observed, KernelError> {
         self.observe()
+    }
+
+    /// Returns the operations that would repair the drift in `observed`, which was read while changes were executed.
+    ///
+    /// If the kernel can skip entries in such a read, this first looks up those that seem to be missing, and adds the
+    /// ones that exist to `observed`.
+    fn find_drift(&self, observed: &mut P::Observed, desired: &Desired<P>) -> Vec<P::Op> {
+        P::diff(observed, desired, DiffStyle::Edit)
     }
 
     /// Executes a batch of operations.

@@ -133,6 +133,8 @@ impl<P: Plane> KernelReader<P> {
         self.asks.blocking_send(ReadRequest::End(read_id, reply)).map_err(|_| ReadError::Spoilt)?;
         let snapshot = snapshot_rx.blocking_recv().map_err(|_| ReadError::Spoilt)?;
         P::replay(&mut observed, &snapshot.executed_ops);
+        // This adds the entries that the read has skipped.
+        self.kernel.find_drift(&mut observed, &snapshot.desired);
         Ok((observed, snapshot))
     }
 }

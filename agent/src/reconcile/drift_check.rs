@@ -3,7 +3,7 @@
 //! Both steps run concurrently with the reconcile loop, which records the operations that it executes in the meantime.
 
 use crate::kernel::{Kernel, KernelError};
-use crate::plan::{Desired, DiffStyle, Plane};
+use crate::plan::{Desired, Plane};
 use crate::reconcile::drift_reports::MAX_NAMES;
 use fairlead_proto::simulation::spawn_blocking;
 use std::sync::Arc;
@@ -44,11 +44,11 @@ impl<P: Plane> DriftCheck<P> {
 
     /// Starts comparing `observed` with `desired` in the background, after replaying the operations that were executed
     /// during the read.
-    pub(crate) fn compare(self, mut observed: P::Observed, desired: Desired<P>) -> Self {
+    pub(crate) fn compare(self, kernel: Arc<dyn Kernel<P>>, mut observed: P::Observed, desired: Desired<P>) -> Self {
         let executed_ops = self.executed_ops;
         let compare = move || {
             P::replay(&mut observed, &executed_ops);
-            let in_sync = P::diff(&observed, &desired, DiffStyle::Edit).is_empty();
+            let in_sync = kernel.find_drift(&mut observed, &desired).is_empty();
             Ok(if in_sync { CheckOutcome::InSync } else { CheckOutcome::Drifted(observed) })
         };
         Self { started: self.started, task: spawn_blocking(compare), executed_ops: Vec::new() }

@@ -66,8 +66,11 @@ impl<P: Plane> Reconciler<P> {
     /// must not delay updates. Returns `false` if the read is outdated and must be repeated.
     fn start_comparison(&mut self, observed: P::Observed, check: DriftCheck<P>) -> bool {
         let is_current = self.in_sync && check.executed_ops.len() < MAX_OPS_DURING_CHECK;
-        self.drift_check =
-            self.desired.as_ref().filter(|_| is_current).map(|desired| check.compare(observed, desired.clone()));
+        self.drift_check = self
+            .desired
+            .as_ref()
+            .filter(|_| is_current)
+            .map(|desired| check.compare(self.kernel.clone(), observed, desired.clone()));
         self.drift_check.is_some()
     }
 

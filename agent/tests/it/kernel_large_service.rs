@@ -9,7 +9,7 @@ use crate::common::net::{Net, RESPONSE_TIMEOUT, sh};
 use crate::common::programmed_kernel::ProgrammedKernel;
 use crate::common::{endpoint, service};
 use fairlead_agent::kernel::Kernel;
-use fairlead_agent::kernel::linux::{Iptables, Ipvs, Nftables};
+use fairlead_agent::kernel::linux::{Flavor, Iptables, Ipvs, Nftables};
 use fairlead_agent::plan::nftables::Op;
 use fairlead_agent::plan::service::Protocol;
 use fairlead_agent::plan::trace::{Packet, TraceOutcome};
@@ -17,6 +17,7 @@ use fairlead_agent::plan::{DiffStyle, NftablesPlane, Plane, compile};
 use fairlead_proto::v1::{Endpoint, ServiceItem};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream};
 use std::ops::Range;
+use std::time::{Duration, Instant};
 
 const FIRST_ADDRESS: u32 = 0x0af5_0000;
 const FRONTEND: &str = "10.96.0.90:80";
@@ -123,4 +124,68 @@ fn pool_with_missing_slots_is_even_and_weighted_nftables() {
     assert_distribution(&net, &listener, 0..4_600, weight);
     plane.update(&large_service(4_000..4_100, |_| 1));
     assert_distribution(&net, &listener, 4_000..4_100, |_| 1);
+}
+
+/// Services of ten endpoints each. `network` is the second byte of all their addresses.
+fn small_services(network: u8, count: u8) -> Vec<(ServiceItem, Vec<Endpoint>)> {
+    let numbered = |number| {
+        let endpoints = (1..=10).map(|pod| endpoint(&format!("10.{network}.{number}.{pod}"), "node2", &["9100/TCP"]));
+        (
+            service(&format!("s{network}-{number}"), &format!("10.96.{network}.{number}"), &["80/TCP"]),
+            endpoints.collect(),
+        )
+    };
+    (1..=count).map(numbered).collect()
+}
+
+/// Looks for drift `checks` times while other Services come and go. Returns the repairs of lasting Services.
+fn drift_during_changes<P: Plane>(plane: &mut ProgrammedKernel<P>, checks: usize) -> Vec<String> {
+    let lasting = small_services(245, 250);
+    let more = [lasting.clone(), small_services(10, 5)].concat();
+    let changes = [plane.update_unchecked(&more), plane.update_unchecked(&lasting)];
+    let check = |_| plane.kernel.find_drift(&mut plane.kernel.audit().unwrap(), &plane.desired);
+    let deadline = Instant::now() + Duration::from_secs(120);
+    std::thread::scope(|scope| {
+        let reader = scope.spawn(|| (0..checks).flat_map(check).map(|op| op.to_string()).collect::<Vec<_>>());
+        while !reader.is_finished() {
+            assert!(Instant::now() < deadline, "the changes keep the reads from finishing");
+            for ops in &changes {
+                plane.kernel.execute(ops).unwrap();
+                std::thread::sleep(Duration::from_millis(5));
+            }
+        }
+        reader.join().unwrap().into_iter().filter(|repair| repair.contains(".245.")).collect()
+    })
+}
+
+/// The kernel sends a large set in parts, and loses its position if elements are deleted in between.
+#[test]
+fn only_real_drift_is_found_during_changes_nftables() {
+    let net = Net::build("L");
+    let kernel = Nftables::new(Some(net.path("node")));
+    let mut plane = ProgrammedKernel::start(kernel, node_facts(), &small_services(245, 250));
+    assert_eq!(drift_during_changes(&mut plane, 15), [""; 0]);
+
+    sh(&format!("ip netns exec {} nft delete element ip fairlead cluster-ips {{ 10.96.245.7 }}", net.name("node")));
+    assert_eq!(drift_during_changes(&mut plane, 1), ["element missing in ip cluster-ips: 10.96.245.7"]);
+}
+
+/// `iptables-nft-save` starts over after each change.
+#[test]
+fn drift_check_finishes_during_changes_iptables() {
+    let net = Net::build("L");
+    let kernel = Iptables::new(node_facts().names).in_namespace(Some(net.path("node"))).flavor(Flavor::Nft);
+    let mut plane = ProgrammedKernel::start(kernel, node_facts(), &small_services(245, 250));
+    assert_eq!(drift_during_changes(&mut plane, 1), [""; 0]);
+}
+
+#[test]
+fn no_drift_is_found_during_changes_ipvs() {
+    run_in_guest(300, || {
+        let net = Net::build("L");
+        let kernel = Ipvs::new(Some(net.path("node")));
+        kernel.prepare().unwrap();
+        let mut plane = ProgrammedKernel::start(kernel, node_facts(), &small_services(245, 250));
+        assert_eq!(drift_during_changes(&mut plane, 5), [""; 0]);
+    });
 }

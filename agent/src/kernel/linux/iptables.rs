@@ -5,6 +5,7 @@
 use crate::kernel::linux::conntrack::ConntrackCleaner;
 use crate::kernel::linux::program;
 use crate::kernel::linux::save::save;
+use crate::kernel::linux::starved_reads::Reads;
 use crate::kernel::{Kernel, KernelError};
 use crate::plan::Family;
 use crate::plan::iptables::rule::Target;
@@ -38,6 +39,7 @@ pub struct Iptables {
     flavor: Flavor,
     /// Set once a failure to read the IPv6 tables (no ip6tables, or no IPv6) has been logged.
     logged_v6_error: AtomicBool,
+    reads: Reads,
     conntrack: ConntrackCleaner,
 }
 
@@ -50,6 +52,7 @@ impl Iptables {
             namespace: None,
             flavor: Flavor::Host,
             logged_v6_error: AtomicBool::new(false),
+            reads: Reads::default(),
             conntrack: ConntrackCleaner::default(),
         }
     }
@@ -108,7 +111,8 @@ impl Iptables {
             Table::Filter => self.names.forward(),
         };
         let program = |verb: &str| self.program(space.family, verb);
-        let text = save(self.namespace.as_deref(), program, &["-t", table], &[(table, marker_chain)])?;
+        let text =
+            self.reads.run(|| save(self.namespace.as_deref(), program, &["-t", table], &[(table, marker_chain)]))?;
         parse::parse_save(observed, space, &text, &self.names);
         Ok(())
     }
@@ -162,6 +166,7 @@ impl Kernel<IptablesPlane> for Iptables {
         for family in Family::ALL {
             let input = restore::render(ops, family);
             if !input.is_empty() {
+                self.reads.wait_for_starved();
                 let program = self.program(family, "restore");
                 let restored = program::run(self.namespace.as_deref(), &program, &["--noflush", "-w", "5"], &input);
                 result = result.and(restored.map(|_| ()));

@@ -11,6 +11,7 @@ mod nftables;
 mod program;
 pub(crate) mod routing_rules;
 mod save;
+mod starved_reads;
 pub mod sysctl;
 pub(crate) mod wire;
 

@@ -13,10 +13,10 @@ mod text;
 use crate::kernel::linux::conntrack::ConntrackCleaner;
 use crate::kernel::linux::program;
 use crate::kernel::{Kernel, KernelError, WatchCallback};
-use crate::plan::Family;
 use crate::plan::nftables::set::family_name;
 use crate::plan::nftables::structure::{PICKS, TABLE, affinity_map_names, feature_probe_ops};
 use crate::plan::nftables::{Bytes, NftablesPlane, Observed, Op, Set, Structure, Table};
+use crate::plan::{Desired, DiffStyle, Family, Plane as _};
 use fairlead_proto::lock::MutexExt as _;
 use netlink::{Edit, MAX_TRANSACTION_BYTES, NftSocket, Watch};
 use nix::errno::Errno;
@@ -32,6 +32,9 @@ use std::time::Duration;
 /// Maximum passes to delete the session affinity entries of a removed endpoint. An entry added during one pass is found
 /// by the next.
 const MAX_PURGE_PASSES: usize = 8;
+
+/// Number of elements that must really be missing before the others are taken to be so without a lookup.
+const MAX_FAILED_LOOKUPS: usize = 1_000;
 
 /// Pause between reads of the notification socket, whose buffer holds several thousand notifications.
 const NOTIFICATION_PAUSE: Duration = Duration::from_millis(100);
@@ -372,6 +375,24 @@ impl Nftables {
         table.structure = structure;
         Ok(table)
     }
+
+    /// Looks up the elements that `repairs` would add. Returns the operations that stand for those that exist.
+    fn look_up_missing(&self, repairs: &[Op]) -> Vec<Op> {
+        let (mut existing, mut failed) = (Vec::new(), 0);
+        for op in repairs {
+            let Op::Put { family, set, key, replaces: false, .. } = op else { continue };
+            // Adding an element that exists is harmless, so an error counts as a missing one.
+            match self.with_socket(&self.reader, None, |socket| socket.look_up(*family, &set.name(), key.as_slice())) {
+                Ok(Some(data)) => {
+                    let data = Bytes::from_kernel(&data);
+                    existing.push(Op::Put { family: *family, set: *set, key: key.clone(), data, replaces: false });
+                }
+                _ if failed == MAX_FAILED_LOOKUPS => break,
+                _ => failed += 1,
+            }
+        }
+        existing
+    }
 }
 
 impl Kernel<NftablesPlane> for Nftables {
@@ -391,6 +412,18 @@ impl Kernel<NftablesPlane> for Nftables {
             observed.tables.insert(family, self.observe_table(family, structure)?);
         }
         Ok(observed)
+    }
+
+    fn find_drift(&self, observed: &mut Observed, desired: &Desired<NftablesPlane>) -> Vec<Op> {
+        let repairs = NftablesPlane::diff(observed, desired, DiffStyle::Edit);
+        // A table that is to be created or replaced needs all its elements.
+        let creates_table = repairs.iter().any(|op| matches!(op, Op::Table { .. }));
+        let skipped = if creates_table { Vec::new() } else { self.look_up_missing(&repairs) };
+        if skipped.is_empty() {
+            return repairs;
+        }
+        observed.replay(&skipped);
+        NftablesPlane::diff(observed, desired, DiffStyle::Edit)
     }
 
     fn execute(&self, ops: &[Op]) -> Result<(), KernelError> {

@@ -134,7 +134,7 @@ impl NftSocket {
         self.receive_ack(ack_sequence)
     }
 
-    /// Returns every element of a set.
+    /// Returns the elements of a set. If others are deleted meanwhile, the kernel can skip some without a sign.
     ///
     /// # Errors
     /// The dump fails. The error kind is `NotFound` if the table or set does not exist.
@@ -145,6 +145,22 @@ impl NftSocket {
             let interrupted = dump::receive(&self.socket, |_, body| parse_elements(body, &mut dumped))?;
             Ok((dumped, interrupted))
         })
+    }
+
+    /// Returns the data of one element, or `None` if it does not exist.
+    ///
+    /// # Errors
+    /// The request fails.
+    pub fn look_up(&mut self, family: Family, set: &str, key: &[u8]) -> io::Result<Option<Vec<u8>>> {
+        let (mut request, mut found) = (Vec::new(), Vec::new());
+        self.put_message(&mut request, GET_ELEMENT, REQUEST | ACK, family_number(family), 0, |out| {
+            put_elements(out, &[Edit { set, key, data: &[], remove: false }]);
+        });
+        self.send(&request)?;
+        match dump::receive(&self.socket, |_, body| parse_elements(body, &mut found)) {
+            Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
+            _ => Ok(found.pop().map(|element| element.data)),
+        }
     }
 
     /// Returns the key and the remaining lifetime of every element of a set in any table. A concurrent change can make
