@@ -49,7 +49,7 @@ impl<P: Plane> Reconciler<P> {
 
     /// Schedules an early drift check after an external change.
     pub(super) fn schedule_recheck(&mut self) {
-        self.recheck_needed = true;
+        (self.recheck_needed, self.repeats_disturbed_check) = (true, true);
         self.next_check_at = self.next_check_at.min(Instant::now() + RECHECK_DELAY).max(self.cooldown_until);
     }
 
@@ -87,6 +87,10 @@ impl<P: Plane> Reconciler<P> {
         self.last_read_error = failure;
         match outcome {
             Ok(CheckOutcome::Observed(observed)) => {
+                // With a newer notification, this is left to the check that follows it.
+                if !self.recheck_needed && std::mem::take(&mut self.repeats_disturbed_check) {
+                    self.recheck_needed = !check.executed_ops.is_empty();
+                }
                 if self.start_comparison(observed, check) {
                     return;
                 }

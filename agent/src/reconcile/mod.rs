@@ -75,6 +75,8 @@ pub struct Reconciler<P: Plane> {
     last_read_error: Option<String>,
     /// Whether another drift check is needed soon, for example after an external change since the last one started.
     recheck_needed: bool,
+    /// Set after an external change. If updates overlap the next check, it may skip an added entry, and is repeated.
+    repeats_disturbed_check: bool,
     adjustments: Adjustments,
     /// The endpoints that outlier detection leaves out of `desired`, if it runs.
     ejections: Option<Ejections>,
@@ -135,6 +137,7 @@ impl<P: Plane> Reconciler<P> {
             cooldown_until: Instant::now(),
             last_read_error: None,
             recheck_needed: false,
+            repeats_disturbed_check: false,
             adjustments: Adjustments::default(),
             ejections: None,
             resets: None,

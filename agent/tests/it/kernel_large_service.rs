@@ -138,7 +138,8 @@ fn small_services(network: u8, count: u8) -> Vec<(ServiceItem, Vec<Endpoint>)> {
     (1..=count).map(numbered).collect()
 }
 
-/// Looks for drift `checks` times while other Services come and go. Returns the repairs of lasting Services.
+/// Looks for drift `checks` times while other Services come and go. Returns the repairs of the lasting Services and
+/// of the chain `services`.
 fn drift_during_changes<P: Plane>(plane: &mut ProgrammedKernel<P>, checks: usize) -> Vec<String> {
     let lasting = small_services(245, 250);
     let more = [lasting.clone(), small_services(10, 5)].concat();
@@ -154,7 +155,8 @@ fn drift_during_changes<P: Plane>(plane: &mut ProgrammedKernel<P>, checks: usize
                 std::thread::sleep(Duration::from_millis(5));
             }
         }
-        reader.join().unwrap().into_iter().filter(|repair| repair.contains(".245.")).collect()
+        let is_lasting = |repair: &String| repair.contains(".245.") || repair.contains("services");
+        reader.join().unwrap().into_iter().filter(is_lasting).collect()
     })
 }
 
@@ -168,6 +170,21 @@ fn only_real_drift_is_found_during_changes_nftables() {
 
     sh(&format!("ip netns exec {} nft delete element ip fairlead cluster-ips {{ 10.96.245.7 }}", net.name("node")));
     assert_eq!(drift_during_changes(&mut plane, 1), ["element missing in ip cluster-ips: 10.96.245.7"]);
+}
+
+/// A changed chain is read with `nft`, which also reads the rules of other programs and starts over after each change.
+#[test]
+fn changed_chain_is_found_during_changes_nftables() {
+    let net = Net::build("L");
+    let kernel = Nftables::new(Some(net.path("node")));
+    let mut plane = ProgrammedKernel::start(kernel, node_facts(), &small_services(245, 250));
+    let rules = "add rule ip other unused tcp dport 1 accept\n".repeat(1_000);
+    let edit = "add rule ip fairlead services ip daddr 10.96.245.7 drop";
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), format!("add table ip other\nadd chain ip other unused\n{rules}{edit}\n")).unwrap();
+    sh(&format!("ip netns exec {} nft -f {}", net.name("node"), file.path().display()));
+    let repairs = drift_during_changes(&mut plane, 1);
+    assert!(matches!(&repairs[..], [repair] if repair.contains("services")), "{repairs:?}");
 }
 
 /// `iptables-nft-save` starts over after each change.

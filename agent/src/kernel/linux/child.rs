@@ -5,6 +5,7 @@
 //!
 //! Invariant: a program that was given up on receives no more input, so it cannot apply a batch after a newer one.
 
+use crate::kernel::linux::starved;
 use fairlead_proto::hangs;
 use fairlead_proto::lock::MutexExt as _;
 use nix::sys::signal::{Signal, kill};
@@ -51,6 +52,7 @@ pub(super) fn run(program: &str, arguments: &[&str], input: &str, stall_limit: D
     std::thread::Builder::new()
         .name("child".into())
         .spawn(move || drop(sender.send(run_to_end(command, &input, &thread_stage))))?;
+    let tracked = starved::Tracked::start();
     let track = || (Instant::now(), hangs::track(format!("running {program}")));
     let (started, mut last_progress, mut last_ticks) = (Instant::now(), track(), None);
     while last_progress.0.elapsed() < stall_limit && started.elapsed() < RUN_LIMIT {
@@ -62,6 +64,7 @@ pub(super) fn run(program: &str, arguments: &[&str], input: &str, stall_limit: D
         let Stage::Running(pid) = *stage.locked() else { continue };
         // If the CPU time cannot be read, only the overall limit applies.
         let ticks = cpu_ticks(pid);
+        tracked.set_uses_cpu(last_ticks.is_some() && ticks != last_ticks);
         if ticks.is_none() || ticks != last_ticks {
             (last_progress, last_ticks) = (track(), ticks);
         }

@@ -1,8 +1,9 @@
 //! Reads a netlink dump, and repeats it if a concurrent change interrupted it.
 //!
 //! The kernel sends a dump in several datagrams and finds its position again for each one. A change in between can make
-//! it skip entries, and it then sets `NLM_F_DUMP_INTR`. Under constant change every attempt may be interrupted. The
-//! attempts are then merged, since an entry that exists throughout is unlikely to be skipped by all of them.
+//! it skip entries, and it then sets `NLM_F_DUMP_INTR`, except for the elements of an nftables set. Under constant change
+//! every attempt may be interrupted. The attempts are then merged, since an entry that exists throughout is unlikely to
+//! be skipped by all of them.
 
 use crate::kernel::linux::wire::{DONE, ERROR, check_status};
 use netlink_sys::Socket;

@@ -3,9 +3,8 @@
 //! It uses the host's default variant, nft or legacy, unless a [`Flavor`] is given.
 
 use crate::kernel::linux::conntrack::ConntrackCleaner;
-use crate::kernel::linux::program;
 use crate::kernel::linux::save::save;
-use crate::kernel::linux::starved_reads::Reads;
+use crate::kernel::linux::{program, starved};
 use crate::kernel::{Kernel, KernelError};
 use crate::plan::Family;
 use crate::plan::iptables::rule::Target;
@@ -18,6 +17,8 @@ use std::time::Duration;
 /// Interval between drift checks while they are fast, so that changes by other programs are found within two seconds.
 /// With 1,000 Services this costs about 6% of a core.
 const AUDIT_INTERVAL: Duration = Duration::from_millis(1_500);
+/// How long a change may wait for a program that reads the rules. Those include the rules of every Service.
+const MAX_PAUSE: Duration = Duration::from_secs(5);
 
 /// The variant of iptables to run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -39,7 +40,6 @@ pub struct Iptables {
     flavor: Flavor,
     /// Set once a failure to read the IPv6 tables (no ip6tables, or no IPv6) has been logged.
     logged_v6_error: AtomicBool,
-    reads: Reads,
     conntrack: ConntrackCleaner,
 }
 
@@ -52,7 +52,6 @@ impl Iptables {
             namespace: None,
             flavor: Flavor::Host,
             logged_v6_error: AtomicBool::new(false),
-            reads: Reads::default(),
             conntrack: ConntrackCleaner::default(),
         }
     }
@@ -111,8 +110,7 @@ impl Iptables {
             Table::Filter => self.names.forward(),
         };
         let program = |verb: &str| self.program(space.family, verb);
-        let text =
-            self.reads.run(|| save(self.namespace.as_deref(), program, &["-t", table], &[(table, marker_chain)]))?;
+        let text = save(self.namespace.as_deref(), program, &["-t", table], &[(table, marker_chain)])?;
         parse::parse_save(observed, space, &text, &self.names);
         Ok(())
     }
@@ -148,6 +146,9 @@ impl Kernel<IptablesPlane> for Iptables {
             match self.observe_space(&mut observed, space) {
                 Ok(()) => {}
                 Err(error @ KernelError::Unreadable { .. }) => return Err(error),
+                Err(KernelError::Run { program, source }) if source.kind() == std::io::ErrorKind::TimedOut => {
+                    return Err(KernelError::Run { program, source });
+                }
                 // A host without IPv6 has no IPv6 rules. If it needs them, writing them fails later.
                 Err(error) if space.family == Family::V6 => {
                     if !self.logged_v6_error.swap(true, Ordering::Relaxed) {
@@ -162,11 +163,13 @@ impl Kernel<IptablesPlane> for Iptables {
 
     fn execute(&self, ops: &[Op]) -> Result<(), KernelError> {
         self.conntrack.protect_endpoints(ops.iter().flat_map(served_endpoints));
+        if ops.iter().any(|op| !matches!(op, Op::Forget(_))) {
+            starved::wait_before_change(MAX_PAUSE);
+        }
         let mut result = Ok(());
         for family in Family::ALL {
             let input = restore::render(ops, family);
             if !input.is_empty() {
-                self.reads.wait_for_starved();
                 let program = self.program(family, "restore");
                 let restored = program::run(self.namespace.as_deref(), &program, &["--noflush", "-w", "5"], &input);
                 result = result.and(restored.map(|_| ()));

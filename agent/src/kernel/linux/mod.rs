@@ -11,7 +11,7 @@ mod nftables;
 mod program;
 pub(crate) mod routing_rules;
 mod save;
-mod starved_reads;
+mod starved;
 pub mod sysctl;
 pub(crate) mod wire;
 

@@ -11,7 +11,7 @@ pub(super) mod netlink;
 mod text;
 
 use crate::kernel::linux::conntrack::ConntrackCleaner;
-use crate::kernel::linux::program;
+use crate::kernel::linux::{program, starved};
 use crate::kernel::{Kernel, KernelError, WatchCallback};
 use crate::plan::nftables::set::family_name;
 use crate::plan::nftables::structure::{PICKS, TABLE, affinity_map_names, feature_probe_ops};
@@ -33,8 +33,11 @@ use std::time::Duration;
 /// by the next.
 const MAX_PURGE_PASSES: usize = 8;
 
-/// Number of elements that must really be missing before the others are taken to be so without a lookup.
+/// Lookups stop after this many have failed, and the remaining elements count as missing.
 const MAX_FAILED_LOOKUPS: usize = 1_000;
+
+/// How long a change may wait for a program that reads the rules. That is enough for several thousand rules of others.
+const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 /// Pause between reads of the notification socket, whose buffer holds several thousand notifications.
 const NOTIFICATION_PAUSE: Duration = Duration::from_millis(100);
@@ -381,14 +384,15 @@ impl Nftables {
         let (mut existing, mut failed) = (Vec::new(), 0);
         for op in repairs {
             let Op::Put { family, set, key, replaces: false, .. } = op else { continue };
-            // Adding an element that exists is harmless, so an error counts as a missing one.
             match self.with_socket(&self.reader, None, |socket| socket.look_up(*family, &set.name(), key.as_slice())) {
                 Ok(Some(data)) => {
                     let data = Bytes::from_kernel(&data);
                     existing.push(Op::Put { family: *family, set: *set, key: key.clone(), data, replaces: false });
                 }
-                _ if failed == MAX_FAILED_LOOKUPS => break,
-                _ => failed += 1,
+                Ok(None) | Err(_) => failed += 1,
+            }
+            if failed == MAX_FAILED_LOOKUPS {
+                break;
             }
         }
         existing
@@ -428,6 +432,9 @@ impl Kernel<NftablesPlane> for Nftables {
 
     fn execute(&self, ops: &[Op]) -> Result<(), KernelError> {
         self.conntrack.protect_endpoints(ops.iter().filter_map(served_endpoint));
+        if ops.iter().any(|op| !matches!(op, Op::Forget(_))) {
+            starved::wait_before_change(MAX_PAUSE);
+        }
         let result = self.execute_ops(ops);
         // Purge even after a failure: the next diff will not report these clients and flows again for the operations
         // that succeeded.

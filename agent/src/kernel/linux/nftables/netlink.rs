@@ -134,7 +134,7 @@ impl NftSocket {
         self.receive_ack(ack_sequence)
     }
 
-    /// Returns the elements of a set. If others are deleted meanwhile, the kernel can skip some without a sign.
+    /// Returns the elements of a set. If others are deleted meanwhile, the kernel can silently skip some.
     ///
     /// # Errors
     /// The dump fails. The error kind is `NotFound` if the table or set does not exist.
