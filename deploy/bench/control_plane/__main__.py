@@ -68,7 +68,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--modes", type=partial(list_of, MODES), default=MODES, help="for the row data-path (default: both)")
     add("--sizes", type=partial(counts, 8, 20_000), default=[1000, 10_000], help="its Services (default: 1000,10000)")
     add("--burst-nodes", type=partial(between, 3, 700), default=100, help="for the row burst (default: 100)")
-    add("--nodes", type=partial(counts, 3, 700), default=[25, 100, 200], help="for real-nodes (default: 25,100,200)")
+    add("--nodes", type=partial(counts, 3, 700), default=[25, 100, 150], help="for real-nodes (default: 25,100,150)")
     add("--baseline", type=executable, metavar="BINARY", help=f"a release to compare {','.join(BASELINE_ROWS)} with")
     add("--alone", action="store_true", help="run only Fairlead in the row kubernetes")
     add("--results", type=Path, metavar="FILE", help="also write the medians as JSON, for chart.py")

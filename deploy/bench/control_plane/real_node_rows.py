@@ -75,11 +75,17 @@ class Fleet:
                     return time.monotonic() - started
             # Asking takes CPU time from the cluster.
             time.sleep(0.1 + (time.monotonic() - started) / 30)
-        ready = self.ready_since()
+        load = f"the load average is {os.getloadavg()[0]:.0f}"
+        raise Failure(f"after {LIMIT_SECONDS} s, it is not true that {what}; {load}, and {self.describe_unready()}")
+
+    def describe_unready(self) -> str:
+        try:
+            ready = self.ready_since()
+        except (Failure, OSError) as error:
+            return f"the nodes cannot be listed: {error}"
         unready = [agent for host, agent in self.agents.items() if host.name not in ready]
         logs = "".join(f"\n--- {agent.name}\n{agent.log.read_text()[-1000:]}" for agent in unready[:3])
-        load = f"{len(unready)} nodes are not ready, and the load average is {os.getloadavg()[0]:.0f}"
-        raise Failure(f"after {LIMIT_SECONDS} s, it is not true that {what}; {load}{logs}")
+        return f"{len(unready)} nodes are not ready{logs}"
 
     def join(self) -> float:
         """Starts all agents at once, and returns the seconds until every node is ready."""
