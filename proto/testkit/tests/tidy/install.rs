@@ -112,7 +112,7 @@ fn keeps_the_old_binary_on_any_failure() {
         (WORKING_BINARY, "rm SHA256SUMS", "cannot get"),
         (WORKING_BINARY, "echo '<html>' > SHA256SUMS", "lists no tarball"),
         (WORKING_BINARY, "sed -i 's|  |  ../|' SHA256SUMS", "lists no tarball"),
-        (WORKING_BINARY, "sed -i 'p; s/9.9.9/9.9.8/' SHA256SUMS", "several tarballs"),
+        (WORKING_BINARY, "sed -i 'p; s/-9.9.9-/-9.9.8-/' SHA256SUMS", "several tarballs"),
         (WORKING_BINARY, "echo text | tee *.tar.gz > /dev/null; sha256sum *.tar.gz > SHA256SUMS", "cannot unpack"),
         ("#!/bin/sh\nexit 1\n", "true", "does not run here"),
         ("", "true", "does not run here"),
