@@ -25,6 +25,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_stream::StreamExt as _;
 use tokio_stream::wrappers::WatchStream;
+use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
 
 /// How long a server may be silent while a barrier is pending.
@@ -190,7 +191,11 @@ impl Follower {
     /// Runs one stream until it fails, or returns a faster server.
     async fn follow(&mut self, server: &str) -> Result<String, Box<dyn Error + Send + Sync>> {
         let mut client = connect(&self.members.certificate, server).await?;
-        let mut messages = timeout(OPEN_TIMEOUT, client.follow(self.requests())).await??.into_inner();
+        // The call stays open, and the server keeps reading for it, as long as the requests have not ended.
+        let left = CancellationToken::new();
+        let requests = futures::StreamExt::take_until(self.requests(), left.clone().cancelled_owned());
+        let _end_requests = left.drop_guard();
+        let mut messages = timeout(OPEN_TIMEOUT, client.follow(requests)).await??.into_inner();
         let (mut requested, mut receiver) = (self.followed.requested.subscribe(), Receiver::default());
         // The time from which a pending barrier's timeout counts.
         let mut pending_since = Some(Instant::now());
