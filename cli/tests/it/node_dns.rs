@@ -5,6 +5,7 @@
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, free_port, run, service, text};
 use serde_json::json;
 use std::process::Command;
+use std::time::{Duration, Instant};
 
 struct Agent {
     port: u16,
@@ -13,9 +14,13 @@ struct Agent {
 
 impl Agent {
     fn start(cluster: &Cluster, name: &str, flags: &[&str]) -> Self {
-        let port = free_port();
+        Self::start_via(cluster, 0, name, flags)
+    }
+
+    fn start_via(cluster: &Cluster, server: usize, name: &str, flags: &[&str]) -> Self {
+        let (port, server) = (free_port(), cluster.grpc(server));
         let mut command = Command::new(FAIRLEAD);
-        command.args(["--insecure", "--server", &cluster.grpc(0), "agent", "--mode", "dry-run", "--node-name", name]);
+        command.args(["--insecure", "--server", &server, "agent", "--mode", "dry-run", "--node-name", name]);
         command.args([
             "--node-ip",
             "127.0.0.1",
@@ -62,6 +67,27 @@ fn agent_sees_each_acknowledged_write_at_once() {
         assert!(agent.fresh(&name(&web)).contains(" 5 IN A 10."));
         cluster.ok(&["delete", "service", &web], "");
         assert!(agent.fresh(&name(&web)).contains("status: NXDOMAIN"));
+    }
+}
+
+#[test]
+fn busy_agent_moves_its_zone_stream_off_the_leader_and_closes_the_old_one() {
+    let cluster = Cluster::start(3);
+    let agent = Agent::start_via(&cluster, cluster.leader(), "node1", &[]);
+    let connections = |server| {
+        let listed = run(Command::new("ss").args(["-Htn", "state", "established", "dst", &cluster.grpc(server)]), "");
+        text(&listed.stdout).lines().count()
+    };
+    // The node's stream stays where it is. On a busy machine the first comparison may show no gain, and the next one
+    // comes a minute later.
+    let deadline = Instant::now() + Duration::from_secs(200);
+    loop {
+        agent.fresh(&vec![name("web"); 50].join(" "));
+        let (leader, counts) = (cluster.leader(), [0, 1, 2].map(connections));
+        if counts[leader] <= 1 && counts.iter().sum::<usize>() == 2 {
+            break;
+        }
+        assert!(Instant::now() < deadline, "connections: {counts:?}; leader: {leader}");
     }
 }
 
