@@ -4,7 +4,7 @@
 use crate::common::agent::assert_within;
 use crate::common::net::{DROP_TIMEOUT, Net, RESPONSE_TIMEOUT, sh};
 use crate::common::programmed_kernel::ProgrammedKernel;
-use crate::common::{contract, guest_kernel};
+use crate::common::{contract, guest_kernel, uninterrupted};
 use fairlead_agent::Mode;
 use fairlead_agent::host::conditions::Reporter;
 use fairlead_agent::host::{self, DnsAddress};
@@ -56,7 +56,7 @@ fn client(net: &Net, from: &str) -> UdpSocket {
 fn ask(socket: &UdpSocket, timeout: Duration) -> String {
     let mut buffer = [0; 64];
     socket.set_read_timeout(Some(timeout)).unwrap();
-    match socket.send(b"?").and_then(|_| socket.recv(&mut buffer)) {
+    match socket.send(b"?").and_then(|_| uninterrupted(|| socket.recv(&mut buffer))) {
         Ok(length) => String::from_utf8_lossy(&buffer[..length]).into_owned(),
         Err(error) => error.to_string(),
     }

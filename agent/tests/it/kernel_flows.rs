@@ -5,7 +5,7 @@
 
 use crate::common::net::{Net, RESPONSE_TIMEOUT, poll_until, sh};
 use crate::common::programmed_kernel::{ProgrammedKernel, Services};
-use crate::common::{contract, requests};
+use crate::common::{contract, requests, uninterrupted};
 use crate::common::{endpoint, service};
 use fairlead_agent::kernel::linux::{Flavor, Iptables, Nftables};
 use fairlead_agent::plan::{ChainNames, IptablesPlane, NftablesPlane, Plane};
@@ -180,7 +180,7 @@ fn udp_client(net: &Net) -> impl Fn(&str) -> io::Result<String> {
         let socket = &sockets[usize::from(destination.is_ipv6())];
         let mut buffer = [0; 64];
         socket.send_to(b"?", destination)?;
-        socket.recv(&mut buffer).map(|length| String::from_utf8_lossy(&buffer[..length]).into_owned())
+        uninterrupted(|| socket.recv(&mut buffer)).map(|length| String::from_utf8_lossy(&buffer[..length]).into_owned())
     }
 }
 
@@ -365,7 +365,7 @@ fn sctp_associations<P: Plane>(net: &Net, start: &StartPlane<'_, P>) {
             .unwrap();
         let received = |socket: &Socket| {
             let mut buffer = [0; 128];
-            let length = (&mut &*socket).read(&mut buffer).ok()?;
+            let length = uninterrupted(|| (&mut &*socket).read(&mut buffer)).ok()?;
             // The destination port follows the 20-byte IP header and the source port.
             (length > 24 && buffer[22..24] == 8054_u16.to_be_bytes()).then_some(())
         };

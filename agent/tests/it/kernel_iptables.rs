@@ -6,7 +6,7 @@
 use crate::common::agent::{Agent, assert_within};
 use crate::common::net::{Net, RESPONSE_TIMEOUT, poll_until, sh};
 use crate::common::programmed_kernel::{ProgrammedKernel, Services};
-use crate::common::{compile_iptables as compile, endpoint, service, view};
+use crate::common::{compile_iptables as compile, endpoint, service, uninterrupted, view};
 use fairlead_agent::Mode;
 use fairlead_agent::kernel::Kernel;
 use fairlead_agent::kernel::linux::{Flavor, Iptables};
@@ -146,7 +146,7 @@ fn check_udp_failover(net: &Net, plane: &mut Plane) {
     let request = || {
         let mut buffer = [0; 64];
         socket.send(b"?")?;
-        socket.recv(&mut buffer).map(|length| String::from_utf8_lossy(&buffer[..length]).into_owned())
+        uninterrupted(|| socket.recv(&mut buffer)).map(|length| String::from_utf8_lossy(&buffer[..length]).into_owned())
     };
     let first = request().unwrap();
     for _ in 0..5 {
@@ -257,7 +257,7 @@ fn deletes_stale_flows_when_another_table_is_rejected() {
     let request = || {
         let mut buffer = [0; 64];
         socket.send_to(b"?", "10.96.0.53:53").unwrap();
-        socket.recv(&mut buffer).map(|length| String::from_utf8_lossy(&buffer[..length]).into_owned())
+        uninterrupted(|| socket.recv(&mut buffer)).map(|length| String::from_utf8_lossy(&buffer[..length]).into_owned())
     };
     assert_eq!(request().unwrap(), "pod1");
     let mut ops = plane.desired.update_all(&view(&[dns(&PODS[1..])])).ops;

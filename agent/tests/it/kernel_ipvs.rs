@@ -7,7 +7,7 @@
 use crate::common::agent::{Agent, Traffic, assert_within};
 use crate::common::net::{Net, RESPONSE_TIMEOUT, sh};
 use crate::common::programmed_kernel::{ProgrammedKernel, Services};
-use crate::common::{contract, endpoint, guest_kernel, service};
+use crate::common::{contract, endpoint, guest_kernel, service, uninterrupted};
 use fairlead_agent::Mode;
 use fairlead_agent::kernel::linux::{Ipvs, preflight};
 use fairlead_agent::kernel::{Kernel, KernelError};
@@ -347,7 +347,7 @@ fn check_udp_failover(net: &Net) {
     let request = || {
         let mut buffer = [0; 64];
         socket.send(b"?")?;
-        socket.recv(&mut buffer).map(|length| String::from_utf8_lossy(&buffer[..length]).into_owned())
+        uninterrupted(|| socket.recv(&mut buffer)).map(|length| String::from_utf8_lossy(&buffer[..length]).into_owned())
     };
     let first = request().unwrap();
     assert_eq!(request().unwrap(), first, "a flow must stay on its endpoint");

@@ -7,7 +7,7 @@ use crate::common::agent::{Agent, Traffic, assert_within};
 use crate::common::contract;
 use crate::common::net::{Net, RESPONSE_TIMEOUT, sh};
 use crate::common::programmed_kernel::{ProgrammedKernel, Services};
-use crate::common::{endpoint, service};
+use crate::common::{endpoint, service, uninterrupted};
 use fairlead_agent::Mode;
 use fairlead_agent::kernel::linux::Nftables;
 use fairlead_agent::plan::nftables::Op;
@@ -293,7 +293,7 @@ fn deletes_stale_flows_when_later_op_is_rejected() {
     let request = || {
         let mut buffer = [0; 64];
         socket.send_to(b"?", "10.96.0.10:53").unwrap();
-        socket.recv(&mut buffer).map(|length| String::from_utf8_lossy(&buffer[..length]).into_owned())
+        uninterrupted(|| socket.recv(&mut buffer)).map(|length| String::from_utf8_lossy(&buffer[..length]).into_owned())
     };
     assert_eq!(request().unwrap(), "pod1");
     let mut ops = plane.desired.update_all(&crate::common::view(&[web(&[2])])).ops;

@@ -6,7 +6,7 @@
 use crate::common::agent::assert_within;
 use crate::common::net::{Net, sh};
 use crate::common::node::{Node, PATIENCE};
-use crate::common::{endpoint, guest_kernel, service};
+use crate::common::{endpoint, guest_kernel, service, uninterrupted};
 use fairlead_agent::Mode;
 use fairlead_proto::model::annotations::CLOSE_ON_UNREADY;
 use fairlead_proto::v1::{Endpoint, ServiceItem};
@@ -81,7 +81,7 @@ impl Pool {
 
     fn assert_reset(self, case: &str) {
         for (client, mut stream) in CLIENTS.iter().zip(self.0) {
-            let result = stream.read(&mut [0]).map_err(|error| error.kind());
+            let result = uninterrupted(|| stream.read(&mut [0])).map_err(|error| error.kind());
             assert_eq!(result, Err(ErrorKind::ConnectionReset), "{case}: {client:?}");
         }
     }

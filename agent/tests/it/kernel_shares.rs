@@ -9,7 +9,7 @@ use crate::common::contract;
 use crate::common::distribution::{assert_weighted_distribution, weighted_endpoint};
 use crate::common::net::{Net, RESPONSE_TIMEOUT, sh};
 use crate::common::programmed_kernel::ProgrammedKernel;
-use crate::common::{endpoint, service};
+use crate::common::{endpoint, service, uninterrupted};
 use fairlead_agent::Mode;
 use fairlead_agent::kernel::linux::{Iptables, Nftables};
 use fairlead_agent::plan::NftablesPlane;
@@ -50,7 +50,7 @@ fn pods_by_client(net: &Net) -> BTreeMap<u8, String> {
                 socket.set_read_timeout(Some(RESPONSE_TIMEOUT)).unwrap();
                 socket.send_to(b"?", "10.96.0.78:53").unwrap();
                 let mut buffer = [0; 64];
-                let length = socket.recv(&mut buffer).unwrap();
+                let length = uninterrupted(|| socket.recv(&mut buffer)).unwrap();
                 let pod = String::from_utf8_lossy(&buffer[..length]).into_owned();
                 assert_eq!(
                     *assignments.entry(client).or_insert(pod.clone()),

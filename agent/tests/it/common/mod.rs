@@ -127,3 +127,14 @@ pub fn view(services: &[(ServiceItem, Vec<Endpoint>)]) -> NodeView {
     view.fold(&full_delta(1, services)).unwrap();
     view
 }
+
+/// Repeats an interrupted read. The kernel does not restart one that has a timeout, and the agent's child processes cause
+/// signals in the test's process.
+pub fn uninterrupted<T>(mut read: impl FnMut() -> std::io::Result<T>) -> std::io::Result<T> {
+    loop {
+        match read() {
+            Err(error) if error.kind() == std::io::ErrorKind::Interrupted => {}
+            result => return result,
+        }
+    }
+}

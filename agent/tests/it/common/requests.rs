@@ -4,6 +4,7 @@
 //! cookie of an INIT ACK (RFC 9260, section 3.3).
 
 use super::net::{Net, RESPONSE_TIMEOUT};
+use crate::common::uninterrupted;
 use fairlead_agent::plan::service::Protocol;
 use socket2::{Domain, SockAddr, Socket, Type};
 use std::collections::BTreeMap;
@@ -80,7 +81,7 @@ fn request_udp(destination: SocketAddr, timeout: Duration) -> std::io::Result<St
     socket.set_read_timeout(Some(timeout))?;
     ignore_permission_denied(socket.send(b"?"))?;
     let mut buffer = [0; 128];
-    let length = socket.recv(&mut buffer)?;
+    let length = uninterrupted(|| socket.recv(&mut buffer))?;
     Ok(String::from_utf8_lossy(&buffer[..length]).into_owned())
 }
 
@@ -99,7 +100,7 @@ fn request_sctp(destination: SocketAddr, timeout: Duration) -> std::io::Result<S
         }
         socket.set_read_timeout(Some(remaining))?;
         let mut buffer = [0; 256];
-        let length = socket.read(&mut buffer)?;
+        let length = uninterrupted(|| socket.read(&mut buffer))?;
         let sctp = without_ip_header(&buffer[..length], destination.ip());
         let is_init_ack = sctp.len() > 36 && sctp[2..4] == source_port.to_be_bytes() && sctp[12] == 2;
         if is_init_ack {
