@@ -36,7 +36,7 @@ const MAX_PURGE_PASSES: usize = 8;
 /// Lookups stop after this many have failed, and the remaining elements count as missing.
 const MAX_FAILED_LOOKUPS: usize = 1_000;
 
-/// How long a change may wait for a program that reads the rules. That is enough for several thousand rules of others.
+/// How long a change may wait for a program that reads the rules. It is short, because it can delay a failover.
 const MAX_PAUSE: Duration = Duration::from_millis(500);
 
 /// Pause between reads of the notification socket, whose buffer holds several thousand notifications.
