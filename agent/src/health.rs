@@ -10,7 +10,8 @@
 use crate::kernel::KernelError;
 use crate::kernel::linux::in_namespace;
 use crate::reconcile::status::Progress;
-use crate::view::shared::SharedView;
+use crate::view::shared::{SharedView, Subscription};
+use crate::view::subscription::Interest;
 use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderName, StatusCode, header};
@@ -83,7 +84,7 @@ impl Request {
 
 /// The task that keeps the health check listeners in sync with the view.
 pub struct HealthChecks {
-    shared: Arc<SharedView>,
+    view: Subscription,
     node: String,
     progress: watch::Receiver<Progress>,
     failing_locally: FailingServices,
@@ -111,10 +112,17 @@ impl HealthChecks {
         progress: watch::Receiver<Progress>,
         namespace: Option<PathBuf>,
     ) -> Self {
-        let (by_port, failed) = (BTreeSet::new(), BTreeSet::new());
-        let (requested, open) = (BTreeMap::new(), BTreeMap::new());
-        let failing_locally = watch::Sender::default().subscribe();
-        Self { shared, node, progress, failing_locally, namespace, requested, by_port, failed, open }
+        Self {
+            view: shared.follow(Interest::Services),
+            node,
+            progress,
+            failing_locally: watch::Sender::default().subscribe(),
+            namespace,
+            requested: BTreeMap::new(),
+            by_port: BTreeSet::new(),
+            failed: BTreeSet::new(),
+            open: BTreeMap::new(),
+        }
     }
 
     /// Also fails the checks of the Services whose endpoints on this node are all failing.
@@ -124,13 +132,12 @@ impl HealthChecks {
 
     /// Serves health checks until cancelled.
     pub async fn run(mut self, cancel: CancellationToken) {
-        let mut version = self.shared.subscribe();
         loop {
-            version.borrow_and_update();
+            self.view.mark_seen();
             let all_open = self.sync_ports();
             tokio::select! {
                 () = cancel.cancelled() => return,
-                changed = version.changed() => if changed.is_err() { return },
+                () = self.view.changed() => {}
                 () = tokio::time::sleep(RETRY_INTERVAL), if !all_open => {}
             }
         }
@@ -160,8 +167,8 @@ impl HealthChecks {
 
     /// Records the requests of the changed Services, and returns the ports that they had or have.
     fn read_view(&mut self) -> Vec<u16> {
-        let Self { shared, requested, by_port, node, .. } = self;
-        shared.take_for_checks(|view, mut touched| {
+        let Self { view, requested, by_port, node, .. } = self;
+        let ports = view.take(|view, mut touched| {
             if touched.all {
                 touched.services.extend(view.services.keys().chain(requested.keys()).cloned());
             }
@@ -181,7 +188,8 @@ impl HealthChecks {
                 }
             }
             ports
-        })
+        });
+        ports.unwrap_or_default()
     }
 
     /// Allocation prevents two Services from sharing a port. If they do anyway, the first by name wins.

@@ -23,6 +23,8 @@ use crate::announce::watched::{AddressTest, WatchedAddress};
 use crate::announce::{Context, Options};
 use crate::host_monitor::{Echo, EchoSockets};
 use crate::timer::{EPOCH, Timer};
+use crate::view::shared::Subscription;
+use crate::view::subscription::Interest;
 use fairlead_proto::model::host::MAX_SERVICES;
 use fairlead_proto::v1::{FailoverSupport, HostReport};
 use fairlead_proto::view::NodeView;
@@ -78,6 +80,7 @@ pub struct Updates {
 /// Announces and exports this node's addresses.
 pub struct Announcer {
     context: Context,
+    view: Subscription,
     outputs: Outputs,
     epoch: Instant,
     /// When the loop last woke, by the monotonic clock and by the wall clock.
@@ -120,6 +123,7 @@ impl Announcer {
         Self {
             export: Export::new(context.export_table),
             fallback: Fallback::load(&context.state_dir),
+            view: context.shared.follow(Interest::Services),
             context,
             outputs,
             epoch: (*EPOCH).into(),
@@ -149,7 +153,7 @@ impl Announcer {
 
     /// Runs until cancelled. Exported routes stay in the kernel afterwards.
     pub async fn run(mut self, mut options: Options, mut updates: Updates, cancel: &CancellationToken) {
-        let (mut versions, mut progress) = (self.context.shared.subscribe(), self.context.progress.clone());
+        let mut progress = self.context.progress.clone();
         let mut connected = self.context.link.connected();
         let mut confirmation: Option<BoxFuture<'static, Option<Duration>>> = None;
         let mut timer = Timer::new();
@@ -165,7 +169,7 @@ impl Announcer {
             let wake_at = timers.into_iter().flatten().min();
             tokio::select! {
                 () = cancel.cancelled() => break,
-                Ok(()) = versions.changed() => {
+                () = self.view.changed() => {
                     // A stream that has ended or started meanwhile is dealt with below, and may have brought old news.
                     let is_connected = *connected.borrow() && !connected.has_changed().unwrap_or(true);
                     let is_fresh = self.wake() >= self.stale_until && is_connected;
@@ -229,9 +233,9 @@ impl Announcer {
 
     /// Takes the changes of the view. Returns `false` if there is no view.
     fn read_view(&mut self, is_fresh: bool) -> bool {
-        let Self { assignments, draining, context: Context { shared, node_name, .. }, .. } = self;
+        let Self { assignments, draining, view, context: Context { shared, node_name, .. }, .. } = self;
         let servers = shared.cluster().servers;
-        let taken = shared.take_for_announcer(|view, touched| {
+        let taken = view.take(|view, touched| {
             let changes = assignments.update(view, &touched);
             draining.update(view, &touched, node_name, |service| assignments.has_service(service));
             (view.revision, changes, (touched.all || touched.nodes).then(|| other_hosts(view, node_name, &servers)))

@@ -84,12 +84,6 @@ impl<P: crate::plan::plane::Plane> crate::reconcile::Reconciler<P> {
 
 #[doc(hidden)]
 impl crate::view::shared::SharedView {
-    pub fn take_for_probes(&self) -> Option<(crate::view::shared::PodChanges, bool)> {
-        self.take_for_readiness(|view, touched| {
-            let names = if touched.all { view.pods.keys().cloned().collect() } else { touched.pods };
-            (names.into_iter().map(|name| (name.clone(), view.pods.get(&name).cloned())).collect(), touched.all)
-        })
-    }
     pub fn have(&self) -> (u64, Vec<u8>) {
         Self::revision_and_digest(self)
     }
@@ -98,9 +92,6 @@ impl crate::view::shared::SharedView {
     }
     pub fn announce(&self) -> u64 {
         Self::publish(self)
-    }
-    pub fn subscribe_own(&self) -> tokio::sync::watch::Receiver<()> {
-        Self::subscribe_local(self)
     }
     pub fn look<T>(&self, read: impl FnOnce(&fairlead_proto::view::NodeView) -> T) -> T {
         Self::with_view::<T>(self, read)

@@ -6,6 +6,7 @@
 
 pub(crate) mod adapters;
 mod methods;
+mod view;
 
 pub mod book {
     pub use crate::probe::pending_reports::PendingReports as Book;

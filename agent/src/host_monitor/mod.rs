@@ -24,6 +24,7 @@ use crate::host::conditions::{Reporter, is_examined};
 use crate::server_link::ServerLink;
 use crate::timer::{Timer, next_beat};
 use crate::view::shared::SharedView;
+use crate::view::subscription::Interest;
 use fairlead_proto::tasks::Tasks;
 use host::Connection;
 use ring::{Ring, Successor, Tick};
@@ -84,21 +85,19 @@ struct Monitor {
 
 impl Monitor {
     async fn run(self) {
-        let (mut ring, mut sockets, mut nodes) = (Ring::default(), EchoSockets::new(), self.shared.subscribe_nodes());
+        let mut ring = Ring::default();
+        let mut sockets = EchoSockets::new();
+        let nodes = self.shared.follow(Interest::Nodes);
         let responding = metrics::gauge!("fairlead_agent_monitored_hosts");
         metrics::counter!("fairlead_agent_host_suspicions_total").increment(0);
         let (mut connections, report, mut published) = (JoinSet::new(), self.conditions.subscribe(), None);
         let mut timer = Timer::new();
-        nodes.mark_changed();
         loop {
-            if nodes.has_changed().unwrap_or(false) {
-                nodes.mark_unchanged();
-                // A view that was discarded says nothing about the nodes.
-                let successors = self
-                    .shared
-                    .with_view(|view| (view.revision > 0).then(|| ring::successors(&view.nodes, &self.node_name)));
-                successors.into_iter().for_each(|successors| ring.set_successors(successors));
-            }
+            nodes.take(|view, changes| {
+                if changes.all || changes.nodes {
+                    ring.set_successors(ring::successors(&view.nodes, &self.node_name));
+                }
+            });
             while let Some(Ok((successor, result))) = connections.try_join_next() {
                 ring.finish_connection(&successor, result);
             }

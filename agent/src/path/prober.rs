@@ -11,7 +11,8 @@ use crate::announce::packet::Mac;
 use crate::announce::watched::WatchedAddress;
 use crate::plan::NodeFacts;
 use crate::reconcile::status::Progress;
-use crate::view::shared::SharedView;
+use crate::view::shared::{SharedView, Subscription};
+use crate::view::subscription::Interest;
 use fairlead_proto::v1::PathKind;
 use fairlead_proto::view::{NamespacedName, ViewChanges};
 use futures::future::join_all;
@@ -38,6 +39,7 @@ pub(super) struct Prober {
     /// The node's facts at startup.
     pub facts: NodeFacts,
     pub shared: Arc<SharedView>,
+    services: Subscription,
     pub progress: watch::Receiver<Progress>,
     pub catalog: RefCell<Catalog>,
     pub watched: RefCell<BTreeMap<IpAddr, WatchedAddress>>,
@@ -73,6 +75,7 @@ impl Prober {
         Self {
             facts: context.facts.clone(),
             shared: context.shared.clone(),
+            services: context.shared.follow(Interest::Services),
             progress: context.progress.clone(),
             catalog: RefCell::default(),
             watched: RefCell::default(),
@@ -87,7 +90,7 @@ impl Prober {
     /// Brings the catalog up to date with the view.
     pub fn refresh(&self) {
         let applied = self.progress.borrow().applied;
-        self.shared.take_for_paths(|view, mut changes| {
+        self.services.take(|view, mut changes| {
             self.catalog.borrow_mut().update(view, &changes, applied);
             let mut pending = self.changes.borrow_mut();
             pending.all |= changes.all;

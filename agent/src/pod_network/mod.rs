@@ -19,7 +19,8 @@ use crate::host::inet_table::TableKeeper;
 use crate::kernel::KernelError;
 use crate::kernel::linux::in_namespace;
 use crate::kernel::network::Network;
-use crate::view::shared::SharedView;
+use crate::view::shared::{SharedView, Subscription};
+use crate::view::subscription::Interest;
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::model::pod_network::CONDITION;
 use fairlead_proto::simulation::spawn_blocking;
@@ -115,7 +116,7 @@ type Applied = (Arc<Intent>, Option<HostCondition>);
 pub(crate) struct PodNetwork {
     options: Options,
     inputs: Inputs,
-    nodes: watch::Receiver<()>,
+    nodes: Subscription,
     reporter: Reporter,
     keeper: Arc<Mutex<Keeper>>,
     applied: watch::Sender<Applied>,
@@ -124,7 +125,8 @@ pub(crate) struct PodNetwork {
 impl PodNetwork {
     /// Applies the saved view once, so that the network is guarded before the agent counts as started.
     pub async fn open(options: Options, inputs: Inputs, reporter: Reporter) -> Self {
-        let (keeper, nodes) = (Arc::new(Mutex::new(Keeper::new(options.clone()))), inputs.shared.subscribe_nodes());
+        let keeper = Arc::new(Mutex::new(Keeper::new(options.clone())));
+        let nodes = inputs.shared.follow(Interest::Nodes);
         let applied = watch::Sender::new((Arc::new(Intent::Unknown), None));
         let mut task = Self { options, inputs, nodes, reporter, keeper, applied };
         task.sync(true).await;
@@ -142,12 +144,11 @@ impl PodNetwork {
                 let has_bridge = keeper::engine_subnets(&self.inputs.network.borrow()).next().is_some();
                 let namespace = self.options.namespace.clone();
                 let has_new_nodes = tokio::select! {
-                    Ok(()) = self.nodes.changed() => true,
+                    () = self.nodes.changed() => true,
                     Ok(()) = self.inputs.network.changed() => false,
                     Ok(()) = self.inputs.node_ip.changed() => false,
                     () = sleep(SYNC_INTERVAL), if is_on || has_bridge => false,
                     () = rules_vanish(namespace), if is_guarded => false,
-                    else => return,
                 };
                 let started = Instant::now();
                 self.sync(has_new_nodes).await;

@@ -16,6 +16,7 @@ mod tls;
 
 use crate::probe::pending_reports::PendingReports;
 use crate::view::shared::SharedView;
+use crate::view::subscription::Interest;
 use crate::workload::LocalWorkloadsReceiver;
 use crate::workload::local::LocalWorkloads;
 use crate::workload::probe_link::{Declarations, ProbeLink};
@@ -126,7 +127,7 @@ impl ProbeController {
     }
 
     async fn run_loop(mut self, cancel: CancellationToken) {
-        let mut view = self.shared.subscribe_local();
+        let mut view = self.shared.follow(Interest::Pods);
         // Wait for the first scan of the local workloads. The host may have rebooted, so the saved readiness alone
         // cannot be trusted.
         let first_scan = async { drop(self.locals_receiver.wait_for(Option::is_some).await) };
@@ -135,14 +136,14 @@ impl ProbeController {
             () = first_scan => {}
         }
         loop {
-            view.borrow_and_update();
+            view.mark_seen();
             let locals = self.locals_receiver.borrow_and_update().clone().unwrap_or_default();
             let address_changed =
                 self.addresses.update(*self.node_ip.borrow_and_update(), &self.shared.with_view(registered_addresses));
             let declarations = self.link.as_ref().map(|link| link.declarations.borrow().clone()).unwrap_or_default();
             let mut outdated = replace_entries(&mut self.locals, locals);
             outdated.extend(replace_entries(&mut self.declarations, declarations));
-            self.shared.clone().take_for_readiness(|view, changes| self.sync_changed_pods(view, &changes));
+            view.take(|view, changes| self.sync_changed_pods(view, &changes));
             if address_changed {
                 outdated.extend(self.probers.keys().cloned());
             }
@@ -153,7 +154,7 @@ impl ProbeController {
             }
             tokio::select! {
                 () = cancel.cancelled() => return,
-                changed = view.changed() => if changed.is_err() { return },
+                () = view.changed() => {}
                 // Ignore a closed channel: there is no sender if workload discovery is not running.
                 Ok(()) = self.locals_receiver.changed() => {}
                 Ok(()) = self.node_ip.changed() => {}

@@ -29,7 +29,8 @@ use crate::reconcile::drift_check::{CHECK_TIME_DIVISOR, DriftCheck};
 use crate::reconcile::drift_reports::DriftReports;
 use crate::reconcile::status::AgentStatus;
 use crate::reset::Resets;
-use crate::view::shared::{ClusterFacts, SharedView};
+use crate::view::shared::{ClusterFacts, SharedView, Subscription};
+use crate::view::subscription::Interest;
 use fairlead_proto::view::{NodeView, ViewChanges};
 use std::sync::Arc;
 use std::time::Duration;
@@ -49,6 +50,8 @@ const RETRY_BACKOFF: (Duration, Duration) = (Duration::from_millis(500), Duratio
 /// The reconcile loop for the data plane `P`.
 pub struct Reconciler<P: Plane> {
     shared: Arc<SharedView>,
+    /// Exists before the loop runs, because only the update that releases an endpoint names it.
+    view: Subscription,
     kernel: Arc<dyn Kernel<P>>,
     facts: NodeFacts,
     progress: watch::Sender<status::Progress>,
@@ -118,6 +121,7 @@ impl<P: Plane> Reconciler<P> {
     ) -> Self {
         let check_interval = kernel.audit_every();
         Self {
+            view: shared.follow(Interest::Rules),
             shared,
             kernel,
             facts,
@@ -201,12 +205,12 @@ impl<P: Plane> Reconciler<P> {
 
     /// Runs until cancelled. The rules stay in the kernel afterwards.
     pub async fn run(mut self, cancel: CancellationToken) {
-        let mut version = self.shared.subscribe();
         let mut notifications = None;
         let status = self.status.clone();
         loop {
             status.mark_busy();
-            self.version = *version.borrow_and_update();
+            self.view.mark_seen();
+            self.version = self.shared.version();
             if let Some(update) = self.next_update() {
                 self.apply_update(update);
             } else if self.in_sync {
@@ -227,7 +231,7 @@ impl<P: Plane> Reconciler<P> {
             status.mark_idle();
             tokio::select! {
                 () = cancel.cancelled() => return,
-                changed = version.changed() => if changed.is_err() { return },
+                () = self.view.changed() => {}
                 () = host_changed(&mut self.host) => {}
                 () = ejections_changed(self.ejections.as_ref()) => {}
                 () = sleep_until(retry_at) => self.retry_at = None,
@@ -249,11 +253,10 @@ impl<P: Plane> Reconciler<P> {
 
     /// Compiles pending changes and returns the kernel update that is due, if any.
     fn next_update(&mut self) -> Option<PendingUpdate<P>> {
-        let shared = self.shared.clone();
         self.refresh_cluster_facts();
-        let ops = shared.take_for_rules(|view, touched| self.compile(view, &touched));
+        let ops = self.view.clone().take(|view, touched| self.compile(view, &touched));
         if std::mem::take(&mut self.facts_changed) {
-            shared.set_facts(&self.facts);
+            self.shared.set_facts(&self.facts);
         }
         let retry_pending = self.retry_at.is_some();
         match ops {

@@ -4,3 +4,4 @@ pub(crate) mod records;
 pub(crate) mod saver;
 pub mod shared;
 pub mod store;
+pub(crate) mod subscription;

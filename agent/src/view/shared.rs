@@ -3,27 +3,21 @@
 //! Invariant: readers see all parts of an update or none. Revision 0 means that there is no view to act on.
 
 use crate::plan::NodeFacts;
+use crate::view::subscription::{Interest, Subscriber};
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::{NodeDelta, Pod};
 use fairlead_proto::view::{FoldError, NamespacedName, NodeView, ViewChanges};
 use ipnet::IpNet;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use tokio::sync::watch;
 
-/// A consumer's pending changes may name this many more Services or pods than the view has. Beyond that they become
-/// "everything", so that a consumer that is not running holds no memory.
-const MAX_EXTRA_NAMES: usize = 4_096;
-
-/// A [`NodeView`] behind a lock, with change tracking for each of its consumers.
+/// A [`NodeView`] behind a lock, with change tracking for each of its subscribers.
 pub struct SharedView {
     inner: Mutex<Inner>,
-    version: watch::Sender<u64>,
-    /// Wakes subscribers that only need changes to nodes or to this node's pods.
-    local_changes: watch::Sender<()>,
-    /// Wakes subscribers that only need changes to nodes.
-    node_changes: watch::Sender<()>,
+    /// Increases with every published change.
+    pub(crate) version: watch::Sender<u64>,
 }
 
 #[derive(Default)]
@@ -34,25 +28,13 @@ struct Inner {
     facts: Option<NodeFacts>,
     /// The address at which clients reach the agent's DNS listener, if it has one.
     dns_address: Option<SocketAddr>,
-    /// Changes that the reconciler has not consumed.
-    for_rules: ViewChanges,
-    /// Changes that the probes have not consumed.
-    for_probes: ViewChanges,
-    /// Changes that the health checks have not consumed.
-    for_checks: ViewChanges,
-    /// Changes that the announcer has not consumed.
-    for_announcer: ViewChanges,
-    /// Changes that the path probes have not consumed.
-    for_paths: ViewChanges,
-    /// Changes that the workload controller has not consumed.
-    for_workloads: ViewChanges,
     /// Whether an update was applied but not published. It may not be on disk yet, so no rules are compiled from it.
     unpublished: bool,
-    /// Whether the unpublished update affects nodes or this node's pods.
-    local_changed: bool,
-    /// Whether the unpublished update affects nodes.
-    nodes_changed: bool,
+    subscribers: BTreeMap<SubscriberId, Subscriber>,
+    next_subscriber: SubscriberId,
 }
+
+pub(crate) type SubscriberId = u64;
 
 /// Cluster-wide settings, received from the servers, that the rules depend on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -73,27 +55,11 @@ impl From<&NodeFacts> for ClusterFacts {
 pub type PodChanges = BTreeMap<NamespacedName, Option<Pod>>;
 
 impl SharedView {
-    /// Creates a shared view from a saved one. Every consumer initially sees all of it as changed.
+    /// Creates a shared view from a saved one.
     #[must_use]
     pub fn new(view: NodeView, cluster: ClusterFacts) -> Self {
-        let all = ViewChanges { all: true, ..ViewChanges::default() };
-        let inner = Inner {
-            view,
-            cluster,
-            facts: None,
-            dns_address: None,
-            for_rules: all.clone(),
-            for_probes: all.clone(),
-            for_announcer: all.clone(),
-            for_paths: all.clone(),
-            for_workloads: all.clone(),
-            for_checks: all,
-            unpublished: false,
-            local_changed: false,
-            nodes_changed: false,
-        };
-        let (local_changes, node_changes) = (watch::Sender::new(()), watch::Sender::new(()));
-        Self { inner: Mutex::new(inner), version: watch::Sender::new(0), local_changes, node_changes }
+        let inner = Inner { view, cluster, ..Inner::default() };
+        Self { inner: Mutex::new(inner), version: watch::Sender::new(0) }
     }
 
     /// Returns the revision and digest of the view. The digest is empty if there is no view.
@@ -112,7 +78,7 @@ impl SharedView {
         inner.unpublished = true;
         for part in parts {
             match inner.view.fold(part) {
-                Ok(touched) => inner.record(touched),
+                Ok(changes) => inner.record(&changes),
                 Err(error) => {
                     inner.view = NodeView::default();
                     return Err(error);
@@ -136,9 +102,8 @@ impl SharedView {
         let mut inner = self.inner.locked();
         if inner.cluster != cluster {
             inner.cluster = cluster;
-            inner.for_rules.all = true;
-            drop(inner);
             self.version.send_modify(|version| *version += 1);
+            inner.subscribers.values_mut().for_each(Subscriber::record_cluster_change);
         }
     }
 
@@ -168,35 +133,14 @@ impl SharedView {
     pub fn publish(&self) -> u64 {
         let mut inner = self.inner.locked();
         inner.unpublished = false;
-        let local_changed = std::mem::take(&mut inner.local_changed);
-        let nodes_changed = std::mem::take(&mut inner.nodes_changed);
-        drop(inner);
-        if nodes_changed {
-            self.node_changes.send_replace(());
-        }
-        if local_changed {
-            self.local_changes.send_replace(());
-        }
         self.version.send_modify(|version| *version += 1);
+        inner.subscribers.values_mut().for_each(Subscriber::publish);
+        self.version()
+    }
+
+    /// Returns the version number, which increases with every published change.
+    pub(crate) fn version(&self) -> u64 {
         *self.version.borrow()
-    }
-
-    /// Returns a receiver of the version number, which increases with every published change.
-    #[must_use]
-    pub fn subscribe(&self) -> watch::Receiver<u64> {
-        self.version.subscribe()
-    }
-
-    /// Returns a receiver that wakes only for changes to nodes or to this node's pods.
-    #[must_use]
-    pub fn subscribe_local(&self) -> watch::Receiver<()> {
-        self.local_changes.subscribe()
-    }
-
-    /// Returns a receiver that wakes only for changes to nodes.
-    #[must_use]
-    pub fn subscribe_nodes(&self) -> watch::Receiver<()> {
-        self.node_changes.subscribe()
     }
 
     /// Calls `read` with the view, holding the lock.
@@ -204,139 +148,194 @@ impl SharedView {
         read(&self.inner.locked().view)
     }
 
-    /// Calls `read` with the view and the changes since the last call. Returns `None` if there is no view or an update
-    /// is still unpublished.
-    pub fn take_for_rules<T>(&self, read: impl FnOnce(&NodeView, ViewChanges) -> T) -> Option<T> {
+    /// Starts to follow a part of the view. The first [`Subscription::take`] sees all of it as changed.
+    pub(crate) fn follow(self: &Arc<Self>, interest: Interest) -> Subscription {
         let mut inner = self.inner.locked();
-        if inner.view.revision == 0 || inner.unpublished {
-            return None;
-        }
-        let touched = std::mem::take(&mut inner.for_rules);
-        Some(read(&inner.view, touched))
+        let id = inner.next_subscriber;
+        inner.next_subscriber += 1;
+        drop(inner);
+        let wake_ups = self.register(id, interest);
+        Subscription { registration: Arc::new(Registration { shared: self.clone(), id }), wake_ups }
     }
 
-    /// Like [`SharedView::take_for_rules`], but for the health checks, which also see unpublished updates.
-    pub fn take_for_checks<T>(&self, read: impl FnOnce(&NodeView, ViewChanges) -> T) -> T {
-        let mut inner = self.inner.locked();
-        let touched = std::mem::take(&mut inner.for_checks);
-        read(&inner.view, touched)
+    /// Adds the subscriber `id` unless it exists, and returns a receiver of its wake-ups.
+    pub(crate) fn register(&self, id: SubscriberId, interest: Interest) -> watch::Receiver<()> {
+        self.inner.locked().subscribers.entry(id).or_insert_with(|| Subscriber::new(interest)).wake_ups()
     }
 
-    /// Like [`SharedView::take_for_checks`], but for the announcer. Returns `None` if there is no view.
-    pub fn take_for_announcer<T>(&self, read: impl FnOnce(&NodeView, ViewChanges) -> T) -> Option<T> {
-        let mut inner = self.inner.locked();
-        if inner.view.revision == 0 {
-            return None;
-        }
-        let touched = std::mem::take(&mut inner.for_announcer);
-        Some(read(&inner.view, touched))
-    }
-
-    /// Like [`SharedView::take_for_announcer`], but for the path probes.
-    pub(crate) fn take_for_paths(&self, read: impl FnOnce(&NodeView, ViewChanges)) {
-        let mut inner = self.inner.locked();
-        if inner.view.revision > 0 {
-            let touched = std::mem::take(&mut inner.for_paths);
-            read(&inner.view, touched);
-        }
-    }
-
-    /// Like [`SharedView::take_for_checks`], but for the workload controller.
-    pub fn take_for_workloads<T>(&self, read: impl FnOnce(&NodeView, ViewChanges) -> T) -> T {
-        let mut inner = self.inner.locked();
-        let touched = std::mem::take(&mut inner.for_workloads);
-        read(&inner.view, touched)
-    }
-
-    /// Like [`SharedView::take_for_announcer`], but for the readiness probes.
-    pub(crate) fn take_for_readiness<T>(&self, read: impl FnOnce(&NodeView, ViewChanges) -> T) -> Option<T> {
-        let mut inner = self.inner.locked();
-        if inner.view.revision == 0 {
-            return None;
-        }
-        let touched = std::mem::take(&mut inner.for_probes);
-        Some(read(&inner.view, touched))
+    /// Calls `read` with the view and the subscriber's changes, which are `None` while it has no view to act on.
+    pub(crate) fn take_changes<T>(
+        &self,
+        id: SubscriberId,
+        read: impl FnOnce(&NodeView, Option<ViewChanges>) -> T,
+    ) -> T {
+        let inner = &mut *self.inner.locked();
+        let changes = match inner.subscribers.get_mut(&id) {
+            Some(subscriber) if inner.view.revision > 0 => subscriber.take(inner.unpublished),
+            _ => None,
+        };
+        read(&inner.view, changes)
     }
 }
 
 impl Inner {
-    /// Adds to each consumer's pending changes those that it reads.
-    fn record(&mut self, mut touched: ViewChanges) {
-        self.nodes_changed |= touched.all || touched.nodes;
-        self.local_changed |= touched.all || touched.nodes || !touched.pods.is_empty();
-        self.for_rules.released.append(&mut touched.released);
-        let services = ViewChanges { pods: BTreeSet::new(), ..touched.clone() };
-        let pods = ViewChanges { services: BTreeSet::new(), ..touched.clone() };
-        for (pending, changes) in [
-            (&mut self.for_rules, &touched),
-            (&mut self.for_checks, &touched),
-            (&mut self.for_announcer, &services),
-            (&mut self.for_paths, &services),
-            (&mut self.for_probes, &pods),
-            (&mut self.for_workloads, &pods),
-        ] {
-            merge(pending, changes, &self.view);
+    fn record(&mut self, changes: &ViewChanges) {
+        for subscriber in self.subscribers.values_mut() {
+            subscriber.record(changes, &self.view);
         }
     }
 }
 
-fn merge(into: &mut ViewChanges, from: &ViewChanges, view: &NodeView) {
-    into.all |= from.all
-        || into.services.len() > view.services.len() + MAX_EXTRA_NAMES
-        || into.pods.len() > view.pods.len() + MAX_EXTRA_NAMES;
-    into.nodes |= from.nodes;
-    if into.all {
-        // `all` already covers every name.
-        into.services.clear();
-        into.pods.clear();
-    } else {
-        into.services.extend(from.services.iter().cloned());
-        into.pods.extend(from.pods.iter().cloned());
+/// A task's handle to the changes of the view that it has an [`Interest`] in.
+///
+/// Clones share the pending changes, and each is woken separately. The view stops tracking changes when the last one
+/// is dropped.
+#[derive(Clone)]
+pub(crate) struct Subscription {
+    registration: Arc<Registration>,
+    wake_ups: watch::Receiver<()>,
+}
+
+struct Registration {
+    shared: Arc<SharedView>,
+    id: SubscriberId,
+}
+
+impl Drop for Registration {
+    fn drop(&mut self) {
+        self.shared.inner.locked().subscribers.remove(&self.id);
+    }
+}
+
+impl Subscription {
+    /// Waits until a change has been published since the last call, or since [`Self::mark_seen`]. Cancel safe.
+    pub(crate) async fn changed(&mut self) {
+        // This cannot fail, because the registration keeps the sender alive.
+        let _ = self.wake_ups.changed().await;
+    }
+
+    /// Keeps [`Self::changed`] from returning for what has been published so far. Returns whether it would have.
+    pub(crate) fn mark_seen(&mut self) -> bool {
+        self.wake_ups.borrow_and_update().has_changed()
+    }
+
+    /// Calls `read` with the view and the changes since the last call, holding the lock. Returns `None`, and keeps the
+    /// changes, while there is no view to act on.
+    pub(crate) fn take<T>(&self, read: impl FnOnce(&NodeView, ViewChanges) -> T) -> Option<T> {
+        let Registration { shared, id } = &*self.registration;
+        shared.take_changes(*id, |view, changes| Some(read(view, changes?)))
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::view::subscription::MAX_EXTRA_NAMES;
+
+    /// Returns a view at revision 1.
+    fn published_view() -> Arc<SharedView> {
+        let shared = Arc::new(SharedView::new(NodeView::default(), ClusterFacts::default()));
+        shared.apply_update(&[NodeDelta { to: 1, ..NodeDelta::default() }]).unwrap();
+        shared.publish();
+        shared
+    }
+
+    /// Returns a subscription that has read the whole view.
+    fn caught_up(shared: &Arc<SharedView>, interest: Interest) -> Subscription {
+        let subscription = shared.follow(interest);
+        assert_eq!(subscription.take(|_, changes| changes.all), Some(true));
+        subscription
+    }
+
+    fn apply(shared: &SharedView, delta: NodeDelta) {
+        let revision = shared.with_view(|view| view.revision);
+        shared.apply_update(&[NodeDelta { from: Some(revision), to: revision + 1, ..delta }]).unwrap();
+    }
+
+    fn pod_removal(name: &str) -> NodeDelta {
+        NodeDelta { remove_pods: vec![format!("default/{name}")], ..NodeDelta::default() }
+    }
+
+    fn service_removal() -> NodeDelta {
+        NodeDelta { remove_services: vec!["default/web".into()], ..NodeDelta::default() }
+    }
 
     #[test]
-    fn unpublished_update_is_hidden_from_reconciler() {
-        let shared = SharedView::new(NodeView::default(), ClusterFacts::default());
-        shared.apply_update(&[NodeDelta { to: 1, ..NodeDelta::default() }]).unwrap();
-        assert_eq!(shared.take_for_rules(|view, _| view.revision), None);
+    fn nothing_is_taken_without_a_view() {
+        let shared = Arc::new(SharedView::new(NodeView::default(), ClusterFacts::default()));
+        assert_eq!(shared.follow(Interest::Services).take(|_, _| ()), None);
+    }
+
+    #[test]
+    fn unpublished_update_is_hidden_only_from_the_rules() {
+        let shared = published_view();
+        let rules = shared.follow(Interest::Rules);
+        apply(&shared, service_removal());
+        assert_eq!(rules.take(|view, _| view.revision), None);
+        assert_eq!(shared.follow(Interest::Services).take(|view, _| view.revision), Some(2));
         shared.publish();
-        assert_eq!(shared.take_for_rules(|view, _| view.revision), Some(1));
+        assert_eq!(rules.take(|view, _| view.revision), Some(2));
+    }
+
+    #[test]
+    fn each_subscriber_gets_the_names_that_it_follows() {
+        let shared = published_view();
+        let interests = [Interest::Rules, Interest::Services, Interest::Services, Interest::Pods, Interest::Revision];
+        let subscriptions = interests.map(|interest| caught_up(&shared, interest));
+        apply(&shared, service_removal());
+        apply(&shared, pod_removal("a"));
+        shared.publish();
+        let count = |subscription: &Subscription| {
+            subscription.take(|_, changes| (changes.services.len(), changes.pods.len())).unwrap()
+        };
+        assert_eq!(subscriptions.each_ref().map(count), [(1, 1), (1, 0), (1, 0), (0, 1), (0, 0)]);
+        assert_eq!(subscriptions.each_ref().map(count), [(0, 0); 5]);
     }
 
     #[test]
     fn changes_that_nobody_takes_are_bounded() {
-        let shared = SharedView::new(NodeView::default(), ClusterFacts::default());
-        shared.take_for_workloads(|_, _| ());
-        for number in 0..2 * MAX_EXTRA_NAMES as u64 {
-            let remove_pods = vec![format!("default/p{number}")];
-            let delta = NodeDelta { from: Some(number), to: number + 1, remove_pods, ..NodeDelta::default() };
-            shared.apply_update(&[delta]).unwrap();
+        let shared = published_view();
+        let pods = caught_up(&shared, Interest::Pods);
+        for number in 0..2 * MAX_EXTRA_NAMES {
+            apply(&shared, pod_removal(&format!("p{number}")));
         }
-        assert_eq!(shared.take_for_workloads(|_, changes| (changes.all, changes.pods.len())), (true, 0));
+        assert_eq!(pods.take(|_, changes| (changes.all, changes.pods.len())), Some((true, 0)));
     }
 
     #[test]
-    fn local_subscribers_ignore_service_changes() {
-        let shared = SharedView::new(NodeView::default(), ClusterFacts::default());
-        let wakes_local = |from: Option<u64>, to, pods| {
-            let (all, local) = (shared.subscribe(), shared.subscribe_local());
-            let removed = vec!["default/web".to_owned()];
-            let (remove_pods, remove_services) = if pods { (removed, Vec::new()) } else { (Vec::new(), removed) };
-            shared
-                .apply_update(&[NodeDelta { from, to, remove_pods, remove_services, ..NodeDelta::default() }])
-                .unwrap();
-            assert!(!local.has_changed().unwrap(), "must not wake before the update is published");
-            shared.publish();
-            assert!(all.has_changed().unwrap());
-            local.has_changed().unwrap()
-        };
-        assert!(wakes_local(None, 1, false), "a full view");
-        assert!(!wakes_local(Some(1), 2, false), "services");
-        assert!(wakes_local(Some(2), 3, true), "pods");
+    fn subscribers_wake_only_for_what_they_follow() {
+        let shared = published_view();
+        let mut subscriptions = [Interest::Revision, Interest::Pods, Interest::Nodes].map(|it| shared.follow(it));
+        let mut woken = || subscriptions.each_mut().map(Subscription::mark_seen);
+        apply(&shared, service_removal());
+        assert_eq!(woken(), [false; 3], "must not wake before the update is published");
+        shared.publish();
+        assert_eq!(woken(), [true, false, false]);
+        apply(&shared, pod_removal("a"));
+        shared.publish();
+        assert_eq!(woken(), [true, true, false]);
+        shared.apply_update(&[NodeDelta { to: 9, ..NodeDelta::default() }]).unwrap();
+        shared.publish();
+        assert_eq!(woken(), [true; 3], "a full view");
+    }
+
+    #[test]
+    fn new_cluster_settings_invalidate_all_rules() {
+        let shared = published_view();
+        let mut rules = caught_up(&shared, Interest::Rules);
+        shared.set_cluster(ClusterFacts { servers: vec!["192.0.2.1:7400".parse().unwrap()], ..shared.cluster() });
+        assert!(rules.mark_seen());
+        assert_eq!(rules.take(|_, changes| changes.all), Some(true));
+    }
+
+    #[test]
+    fn last_clone_ends_the_subscription() {
+        let shared = published_view();
+        let first = shared.follow(Interest::Services);
+        let second = first.clone();
+        drop(first);
+        assert!(second.take(|_, _| ()).is_some());
+        drop(second);
+        assert!(shared.inner.locked().subscribers.is_empty());
     }
 }

@@ -12,6 +12,7 @@ mod containers;
 pub use containers::{ContainerAction, ContainerHold, ContainerSelector};
 
 use crate::view::shared::SharedView;
+use crate::view::subscription::Interest;
 use crate::workload::LocalWorkloadsReceiver;
 use crate::workload::containers::link::EngineLink;
 use crate::workload::local::{LocalWorkload, LocalWorkloads};
@@ -232,9 +233,9 @@ impl HoldContext {
         if !matches!(discovered.await, Ok(Ok(_))) {
             return Err(format!("unit {} is not known as a workload", unit.name));
         }
-        let mut view = self.shared.subscribe();
+        let mut view = self.shared.follow(Interest::Revision);
         let (revision, pods) = loop {
-            view.borrow_and_update();
+            view.mark_seen();
             let locals = told.borrow_and_update().clone().unwrap_or_default();
             let pods: Vec<_> = unit_workloads(unit, &locals).collect();
             if pods.is_empty() {
@@ -247,7 +248,7 @@ impl HoldContext {
                 break (self.shared.with_view(|view| view.revision), pods.len());
             }
             let changed = tokio::select! {
-                changed = view.changed() => changed,
+                () = view.changed() => Ok(()),
                 changed = told.changed() => changed,
             };
             changed.map_err(|_| SHUTTING_DOWN)?;

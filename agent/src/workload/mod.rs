@@ -27,7 +27,8 @@ pub mod units;
 mod write;
 
 use crate::plan::published::PublishedPort;
-use crate::view::shared::SharedView;
+use crate::view::shared::{SharedView, Subscription};
+use crate::view::subscription::Interest;
 use containers::link::EngineLink;
 use desired::{DesiredPods, SourceSnapshot, SourceState, SourceStates, UNREADABLE_GRACE_MS, UnitStatus, WorkloadState};
 use fairlead_proto::model::workload::Source;
@@ -134,6 +135,7 @@ pub struct WorkloadController {
     /// When the next unreadable source expires, at which point `desired` must be recomputed.
     next_expiry_ms: Option<u64>,
     pods: PodTracker,
+    pod_changes: Subscription,
     writer: PodWriter,
     /// UIDs of the pods that this agent marked for deletion.
     marked_uids: BTreeSet<String>,
@@ -146,7 +148,7 @@ impl WorkloadController {
     /// # Errors
     /// Returns an error if too many container sockets are configured.
     pub fn new(settings: Settings, context: impl Into<WorkloadContext>) -> Result<Self, String> {
-        let context = context.into();
+        let context: WorkloadContext = context.into();
         let dir_is_explicit = settings.dir.is_some();
         let mut sources: SourceStates = Source::ALL.map(|source| (source, SourceState::disabled())).into();
         sources.insert(Source::File, SourceState::pending(0, dir_is_explicit));
@@ -157,6 +159,7 @@ impl WorkloadController {
         Ok(Self {
             engines,
             settings,
+            pod_changes: context.shared.follow(Interest::Pods),
             context,
             referenced_units: watch::Sender::new(BTreeSet::new()),
             aliases: watch::Sender::default(),
@@ -207,7 +210,6 @@ impl WorkloadController {
             source_tasks.spawn(containers::watch_engine(socket.clone(), self.engine_link(), scan_sender.clone()));
         }
         drop(scan_sender);
-        let mut view = self.context.shared.subscribe_local();
         let mut channel = self.context.channel.clone();
         let mut exec_denied = self.probe_link.exec_denied.subscribe();
         let mut wait = Duration::ZERO;
@@ -219,7 +221,7 @@ impl WorkloadController {
                     // All source tasks have exited, which does not normally happen.
                     None => return,
                 },
-                changed = self.relevant_pod_changed(&mut view) => if changed.is_err() { return },
+                () = self.relevant_pod_changed() => {}
                 changed = channel.changed() => if changed.is_err() { return },
                 Ok(()) = exec_denied.changed() => {}
                 () = tokio::time::sleep(wait) => {}
@@ -227,7 +229,7 @@ impl WorkloadController {
             while let Ok(scan) = scans.try_recv() {
                 self.apply_scan(scan);
             }
-            view.borrow_and_update();
+            self.pod_changes.mark_seen();
             wait = tokio::select! {
                 () = cancel.cancelled() => return,
                 wait = self.reconcile_once() => wait,
@@ -236,12 +238,13 @@ impl WorkloadController {
     }
 
     /// Waits for a change to a pod that may need a write. Cancel safe.
-    async fn relevant_pod_changed(&mut self, view: &mut watch::Receiver<()>) -> Result<(), watch::error::RecvError> {
-        let Self { context, pods, desired, .. } = self;
+    async fn relevant_pod_changed(&mut self) {
+        let Self { context, pods, pod_changes, desired, .. } = self;
         loop {
-            view.changed().await?;
-            if context.shared.take_for_workloads(|view, changes| pods.update(view, &changes, &context.node, desired)) {
-                return Ok(());
+            pod_changes.changed().await;
+            let is_relevant = pod_changes.take(|view, changes| pods.update(view, &changes, &context.node, desired));
+            if is_relevant == Some(true) {
+                return;
             }
         }
     }
@@ -304,10 +307,11 @@ impl WorkloadController {
     /// Writes the differences between the desired and current pods, and reports problems. Returns how long to wait
     /// before the next pass.
     async fn reconcile_once(&mut self) -> Duration {
-        let (revision, mut current_pods) = self.context.shared.take_for_workloads(|view, changes| {
+        let taken = self.pod_changes.take(|view, changes| {
             self.pods.update(view, &changes, &self.context.node, &self.desired);
             (view.revision, copy_pods(view, self.pods.names()))
         });
+        let (revision, mut current_pods) = taken.unwrap_or_default();
         self.update_desired((revision > 0).then_some(&current_pods));
         // Other pods matter only if they have the name of a workload.
         let missing = self.desired.pods.keys().filter(|name| !current_pods.contains_key(*name));
@@ -339,12 +343,10 @@ impl WorkloadController {
     /// Waits briefly for the view to reach `revision`, so that the next pass does not compare against pods from before
     /// the writes.
     async fn wait_for_revision(&self, revision: u64) {
-        let mut view = self.context.shared.subscribe();
+        let mut view = self.context.shared.follow(Interest::Revision);
         let reached = async {
             while self.context.shared.with_view(|view| view.revision) < revision {
-                if view.changed().await.is_err() {
-                    return;
-                }
+                view.changed().await;
             }
         };
         let _ = tokio::time::timeout(VIEW_SYNC_TIMEOUT, reached).await;

@@ -9,6 +9,7 @@
 //! - No request takes over the hold of a running command. The hold would end with that request, before the command.
 
 use super::{AVAILABILITY_TIMEOUT, HoldContext, MAX_LINE_BYTES, MAX_TIMEOUT, SHUTTING_DOWN, Transition, exchange};
+use crate::view::subscription::Interest;
 use crate::workload::containers::link::{EngineLink, Hold, Inventories, Inventory, ListedContainer, Requests};
 use fairlead_proto::model::workload::WorkloadAnnotations;
 use fairlead_proto::v1::Pod;
@@ -161,9 +162,10 @@ impl ContainerRequest {
         link: &EngineLink,
         obstacles: &mut Vec<String>,
     ) -> Result<(u64, usize), String> {
-        let (mut view, mut receiver) = (context.shared.subscribe(), link.inventories.subscribe());
+        let mut view = context.shared.follow(Interest::Revision);
+        let mut receiver = link.inventories.subscribe();
         loop {
-            view.borrow_and_update();
+            view.mark_seen();
             let inventories: Inventories = receiver.borrow_and_update().clone();
             let selected: Vec<_> = inventories.values().flat_map(|inventory| self.selected(inventory)).collect();
             let revision = context.shared.with_view(|view| {
@@ -174,7 +176,7 @@ impl ContainerRequest {
                 return Ok((revision, selected.iter().filter(|container| container.is_running).count()));
             }
             let changed = tokio::select! {
-                changed = view.changed() => changed,
+                () = view.changed() => Ok(()),
                 changed = receiver.changed() => changed,
             };
             changed.map_err(|_| SHUTTING_DOWN)?;
