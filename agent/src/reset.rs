@@ -7,7 +7,7 @@
 //! Invariant: a connection is judged by a state that is newer than the connection. One to an endpoint that became ready
 //! during a scan is therefore kept.
 
-use crate::kernel::linux::{in_namespace, reset_connections};
+use crate::kernel::linux::{reset_connections, spawn_in_namespace};
 use crate::plan::closing::{ClosedEndpoints, closed_endpoints};
 use crate::plan::flows::{Flow, FlowSelector, Frontend, ReplySource};
 use crate::plan::{Family, NodeFacts};
@@ -127,10 +127,12 @@ impl Resets {
                 () = self.programmed.notified() => {}
                 () = tokio::time::sleep(RESCAN_DELAY), if is_rescan_due => {}
             }
-            let (due, started) = (std::mem::take(&mut self.state.locked().due), Instant::now());
-            let (resets, namespace, names) = (self.clone(), namespace.clone(), Vec::from_iter(due.keys().cloned()));
-            let scan = move || in_namespace(namespace.as_deref(), || resets.scan(&names)).map_err(io::Error::other)?;
-            let is_clean = match tokio::task::spawn_blocking(scan).await.unwrap_or_else(|error| Err(error.into())) {
+            let due = std::mem::take(&mut self.state.locked().due);
+            let started = Instant::now();
+            let resets = self.clone();
+            let names = Vec::from_iter(due.keys().cloned());
+            let scanned = spawn_in_namespace(namespace.clone(), move || resets.scan(&names)).await;
+            let is_clean = match scanned.flatten() {
                 Ok(0) => true,
                 Ok(connections) => {
                     tracing::info!(connections, "reset the connections to endpoints that are not ready");

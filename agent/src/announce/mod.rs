@@ -38,7 +38,7 @@ mod unserved;
 pub(crate) mod watched;
 
 use crate::kernel::KernelError;
-use crate::kernel::linux::in_namespace;
+use crate::kernel::linux::{EventLoop, in_namespace};
 use crate::reconcile::status::Progress;
 use crate::server_link::ServerLink;
 use crate::view::shared::SharedView;
@@ -128,13 +128,8 @@ pub(crate) fn start_with(
     let channels = AddressChannels { interfaces: interfaces.subscribe(), watched: watched.subscribe(), tests };
     let (outputs, cancel) = (Outputs { support, filter: watch::Sender::default(), watched }, cancel.clone());
     // A thread of its own stays in the namespace, and answers while the agent's other tasks are busy.
-    let work = move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().thread_name("announce").build()?;
-        runtime.block_on(run(context, options, outputs, &interfaces, test_queue, &cancel));
-        io::Result::Ok(())
-    };
-    let on_thread = move || in_namespace(namespace.as_deref(), work).map_err(io::Error::other)?;
-    tasks.spawn("announce", async move { tokio::task::spawn_blocking(on_thread).await? });
+    let task = async move || run(context, options, outputs, &interfaces, test_queue, &cancel).await;
+    tasks.spawn("announce", EventLoop::new("announce", namespace.as_deref()).run(task));
     (receiver, channels)
 }
 

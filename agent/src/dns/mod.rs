@@ -14,7 +14,7 @@ mod store;
 use crate::config::{Config, DnsListen, DnsOptions, Mode};
 use crate::error::{AgentError, run_blocking};
 use crate::host::{self, DnsAddress};
-use crate::kernel::linux::in_namespace;
+use crate::kernel::linux::{EventLoop, in_namespace};
 use crate::sync::certificate::NodeCertificate;
 use crate::view::store::read_cluster;
 use fairlead_proto::simulation;
@@ -101,14 +101,10 @@ impl NodeDns {
         if simulation::is_enabled() {
             return self.serve(cancel).await.map_err(io::Error::other);
         }
-        let serve = move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-            let result = runtime.block_on(self.serve(cancel));
-            // A look-up of a server's name may hang.
-            runtime.shutdown_background();
-            result.map_err(io::Error::other)
-        };
-        tokio::task::spawn_blocking(serve).await?
+        // A look-up of a server's name may hang.
+        let event_loop = EventLoop::new("dns", None).abandon_blocking_calls();
+        let served = event_loop.run(async move || self.serve(cancel).await).await?;
+        served.map_err(io::Error::other)
     }
 
     /// Serves until cancelled. The zone is followed until the last query has been answered.

@@ -33,7 +33,7 @@ mod task;
 pub use ejections::Ejections;
 
 use crate::kernel::KernelError;
-use crate::kernel::linux::{in_namespace, remove_handshake_tables};
+use crate::kernel::linux::{EventLoop, remove_handshake_tables};
 use crate::server_link::ServerLink;
 use crate::view::shared::SharedView;
 use fairlead_proto::tasks::Tasks;
@@ -59,16 +59,8 @@ pub struct Context {
 /// probes are timed.
 pub fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) {
     let cancel = cancel.clone();
-    let run = move || -> Result<(), String> {
-        let namespace = context.namespace.clone();
-        let detect = || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-            runtime.map(|runtime| runtime.block_on(task::run(context, cancel)))
-        };
-        let result = in_namespace(namespace.as_deref(), detect).map_err(|error| error.to_string())?;
-        result.map_err(|error| error.to_string())
-    };
-    tasks.spawn("outlier", async move { tokio::task::spawn_blocking(run).await.map_err(|error| error.to_string())? });
+    let event_loop = EventLoop::new("outlier", context.namespace.as_deref());
+    tasks.spawn("outlier", event_loop.run(async move || task::run(context, cancel).await));
 }
 
 /// Removes what outlier detection installed in the kernel. Blocks.

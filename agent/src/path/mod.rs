@@ -31,7 +31,7 @@ mod wire;
 
 use crate::announce::watched::AddressChannels;
 use crate::host::conditions::Reporter;
-use crate::kernel::linux::in_namespace;
+use crate::kernel::linux::EventLoop;
 use crate::plan::NodeFacts;
 use crate::reconcile::status::Progress;
 use crate::server_link::ServerLink;
@@ -39,11 +39,9 @@ use crate::view::shared::SharedView;
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::v1::{PathAnswer, PathQuery, PathReport};
 pub(crate) use prober::register_metrics;
-use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::LocalSet;
 use tokio_util::sync::CancellationToken;
 
 /// Capacity of the queue behind [`Paths`].
@@ -91,13 +89,11 @@ impl Paths {
 /// Starts the probes. They have their own thread, because they are timed and belong in the rules' network namespace.
 pub(crate) fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) -> Paths {
     let (sender, requests) = mpsc::channel(REQUEST_CAPACITY);
-    let (namespace, cancel) = (context.namespace.clone(), cancel.clone());
-    let work = move || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().thread_name("path").build()?;
-        LocalSet::new().block_on(&runtime, cancel.run_until_cancelled(monitor::run(context, requests)));
-        io::Result::Ok(())
+    let event_loop = EventLoop::new("path", context.namespace.as_deref());
+    let cancel = cancel.clone();
+    let task = async move || {
+        cancel.run_until_cancelled(monitor::run(context, requests)).await;
     };
-    let on_thread = move || in_namespace(namespace.as_deref(), work).map_err(io::Error::other)?;
-    tasks.spawn("path", async move { tokio::task::spawn_blocking(on_thread).await? });
+    tasks.spawn("path", event_loop.run(task));
     Paths(sender)
 }

@@ -14,6 +14,7 @@ mod pod;
 mod schedule;
 mod tls;
 
+use crate::kernel::linux::EventLoop;
 use crate::probe::pending_reports::PendingReports;
 use crate::view::shared::SharedView;
 use crate::view::subscription::Interest;
@@ -104,25 +105,12 @@ impl ProbeController {
 
     /// Runs until cancelled. If `namespace` is set, probes run in that network namespace.
     pub async fn run(self, namespace: Option<PathBuf>, cancel: CancellationToken) {
-        match namespace {
-            None => self.run_loop(cancel).await,
-            Some(path) => {
-                // A dedicated thread enters the namespace and runs its own runtime, so every probe socket is created
-                // there.
-                let run_on_thread = move || {
-                    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-                    runtime.map(|runtime| runtime.block_on(self.run_loop(cancel)))
-                };
-                let result =
-                    tokio::task::spawn_blocking(move || crate::kernel::linux::in_namespace(Some(&path), run_on_thread))
-                        .await;
-                match result {
-                    Ok(Ok(Ok(()))) => {}
-                    Ok(Ok(Err(error))) => tracing::error!(%error, "probe task failed"),
-                    Ok(Err(error)) => tracing::error!(%error, "probe task failed"),
-                    Err(error) => tracing::error!(%error, "probe task failed"),
-                }
-            }
+        let Some(namespace) = namespace else {
+            return self.run_loop(cancel).await;
+        };
+        let event_loop = EventLoop::new("probe", Some(&namespace));
+        if let Err(error) = event_loop.run(async move || self.run_loop(cancel).await).await {
+            tracing::error!(%error, "probe task failed");
         }
     }
 

@@ -5,7 +5,7 @@
 
 use crate::diagnostics::connectivity::dns::{self, Kind, Reply};
 use crate::diagnostics::connectivity::plan::{Attempt, Observation, Outcome, Responder, Task};
-use crate::kernel::linux::{FlowTuple, in_namespace, lookup_reply_sources};
+use crate::kernel::linux::{EventLoop, FlowTuple, in_namespace, lookup_reply_sources};
 use crate::plan::service::Protocol;
 use futures::stream::{self, StreamExt as _};
 use socket2::{Domain, Socket, Type};
@@ -50,9 +50,9 @@ enum TaskResult {
 /// Returns an error if the network namespace cannot be entered or the runtime cannot be started.
 pub fn run_all(attempts: &[Attempt], namespace: Option<&Path>) -> Result<Vec<(Observation, u64)>, String> {
     let is_dns_query = |attempt: &Attempt| matches!(attempt.task, Task::Ask { .. });
-    let dials = in_namespace(namespace, || run_selected(attempts, |attempt| !is_dns_query(attempt)));
-    let dials = dials.map_err(|error| error.to_string())?.map_err(|error| error.to_string())?;
-    let queries = run_selected(attempts, is_dns_query).map_err(|error| error.to_string())?;
+    let dials = run_selected(attempts, namespace, |attempt| !is_dns_query(attempt));
+    let dials = dials.map_err(|error| error.to_string())?;
+    let queries = run_selected(attempts, None, is_dns_query).map_err(|error| error.to_string())?;
     // Each phase returns no result for the attempts of the other phase, so merge the two.
     let results = dials.into_iter().zip(queries).map(|(dial, query)| match dial.0 {
         TaskResult::NotRun => query,
@@ -100,32 +100,27 @@ fn flows(result: &TaskResult) -> Vec<FlowTuple> {
     }
 }
 
-/// Runs the attempts that `is_selected` accepts, in the calling thread's network namespace. The others get no result.
+/// Runs the attempts that `is_selected` accepts, in `namespace`. The others get no result.
 fn run_selected<'a>(
     attempts: &'a [Attempt],
+    namespace: Option<&Path>,
     is_selected: impl Fn(&Attempt) -> bool + Sync,
 ) -> io::Result<Vec<(TaskResult, u64)>> {
     let is_selected = &is_selected;
-    let work = || -> io::Result<Vec<(TaskResult, u64)>> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        Ok(runtime.block_on(async {
-            let deadline = tokio::time::Instant::now() + PHASE_TIMEOUT;
-            let run_one = |attempt: &'a Attempt| async move {
-                let started_at = Instant::now();
-                let result = if is_selected(attempt) {
-                    tokio::time::timeout_at(deadline, run_task(attempt)).await.ok()
-                } else {
-                    None
-                };
-                let took_us = u64::try_from(started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
-                (result.unwrap_or(TaskResult::NotRun), took_us)
+    EventLoop::new("connectivity", namespace).block_on(async || {
+        let deadline = tokio::time::Instant::now() + PHASE_TIMEOUT;
+        let run_one = |attempt: &'a Attempt| async move {
+            let started_at = Instant::now();
+            let result = if is_selected(attempt) {
+                tokio::time::timeout_at(deadline, run_task(attempt)).await.ok()
+            } else {
+                None
             };
-            stream::iter(attempts).map(run_one).buffered(MAX_CONCURRENT_ATTEMPTS).collect::<Vec<_>>().await
-        }))
-    };
-    // The caller may be on a runtime thread, where `block_on` panics. A new thread inherits the caller's namespace.
-    let joined = std::thread::scope(|scope| scope.spawn(work).join());
-    joined.unwrap_or_else(|_| Err(io::Error::other("the connectivity test thread panicked")))
+            let took_us = u64::try_from(started_at.elapsed().as_micros()).unwrap_or(u64::MAX);
+            (result.unwrap_or(TaskResult::NotRun), took_us)
+        };
+        stream::iter(attempts).map(run_one).buffered(MAX_CONCURRENT_ATTEMPTS).collect().await
+    })
 }
 
 async fn run_task(attempt: &Attempt) -> TaskResult {

@@ -3,7 +3,7 @@
 use super::{resolved, unresolved};
 use crate::diagnostics::connectivity::dial::exchange_dns;
 use crate::diagnostics::connectivity::dns::{self, Kind, Record, Reply};
-use crate::kernel::linux::in_namespace;
+use crate::kernel::linux::EventLoop;
 use fairlead_proto::v1::{LookupOutcome, LookupResolver, NameLookup};
 use hickory_proto::op::Message;
 use hickory_proto::rr::rdata::opt::{EdnsCode, EdnsOption};
@@ -23,16 +23,14 @@ type QueryResult = Result<(Reply, bool), String>;
 
 /// Queries `address` for the A and AAAA records of `name`. Blocks for up to `time_limit`.
 pub(super) fn look_up(address: SocketAddr, name: &str, namespace: Option<&Path>, time_limit: Duration) -> NameLookup {
-    let query_both = || -> std::io::Result<[QueryResult; 2]> {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let query_both = async || {
         let query = |kind| exchange_dns(address, name, kind, time_limit, decode);
-        let (v4, v6) = runtime.block_on(futures::future::join(query(Kind::A), query(Kind::Aaaa)));
-        Ok([v4, v6])
+        let (v4, v6) = futures::future::join(query(Kind::A), query(Kind::Aaaa)).await;
+        [v4, v6]
     };
-    let results = in_namespace(namespace, query_both).map_err(|error| error.to_string());
-    match results.and_then(|results| results.map_err(|error| error.to_string())) {
+    match EventLoop::new("look-up", namespace).block_on(query_both) {
         Ok(results) => combine(name, &results),
-        Err(error) => unresolved(LookupResolver::NodeLocal, name, LookupOutcome::NotExamined, &error),
+        Err(error) => unresolved(LookupResolver::NodeLocal, name, LookupOutcome::NotExamined, &error.to_string()),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::host_config::HostConfig;
 use super::host_resolver::PendingLookup;
-use crate::kernel::linux::in_namespace;
+use crate::kernel::linux::EventLoop;
 use fairlead_proto::v1::{HiddenName, LookupOutcome, OtherSiteServer, OutsideDnsAnswer, OutsideDnsQuery, UpstreamTest};
 use fairlead_server_dns::NODE_LOCAL_ADDRESS;
 use fairlead_server_dns::host_resolvers::HostFiles;
@@ -34,12 +34,9 @@ pub(in crate::diagnostics) fn examine(
     let mut servers: BTreeSet<IpAddr> =
         files.fairlead_addresses().into_iter().filter(|_| files.is_installed()).collect();
     servers.remove(&NODE_LOCAL_ADDRESS.into());
-    let ask = || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        runtime.block_on(ask_listeners(listener, search_namespace, &servers))
-    };
+    let ask = async || ask_listeners(listener, search_namespace, &servers).await;
     let mut answer = OutsideDnsAnswer { is_host_set_up: config.is_some(), ..OutsideDnsAnswer::default() };
-    match in_namespace(namespace, ask).map_err(io::Error::other).flatten() {
+    match EventLoop::new("look-up", namespace).block_on(ask).flatten() {
         Ok(reports) => {
             answer.has_upstream = reports.own.iter().any(|upstream| upstream.zone.is_none());
             answer.needs_upstream = files.needs_upstream();

@@ -3,6 +3,7 @@
 //! It uses the host's default variant, nft or legacy, unless a [`Flavor`] is given.
 
 use crate::kernel::linux::conntrack::ConntrackCleaner;
+use crate::kernel::linux::namespace::in_namespace;
 use crate::kernel::linux::save::save;
 use crate::kernel::linux::{program, starved};
 use crate::kernel::{Kernel, KernelError};
@@ -119,7 +120,7 @@ impl Iptables {
 /// Returns whether iptables-legacy is in use, without running it: listing a legacy table creates that table, and every
 /// packet traverses it from then on.
 pub(crate) fn is_legacy_in_use(namespace: Option<&Path>) -> bool {
-    let names = program::in_namespace(namespace, || std::fs::read_to_string("/proc/thread-self/net/ip_tables_names"));
+    let names = in_namespace(namespace, || std::fs::read_to_string("/proc/thread-self/net/ip_tables_names"));
     match names {
         Ok(Ok(names)) => !names.trim().is_empty(),
         // Only root can read the table names, so check for the module. A kernel without module support has the tables

@@ -1,27 +1,9 @@
-//! Runs programs and closures in a network namespace. Programs are started directly, without a shell.
+//! Runs programs in a network namespace. They are started directly, without a shell.
 
 use crate::kernel::KernelError;
 use crate::kernel::linux::child;
-use nix::sched::{CloneFlags, setns};
+use crate::kernel::linux::namespace::in_namespace;
 use std::path::Path;
-
-/// Runs `work` on a new thread inside the given network namespace, or on the current thread if `namespace` is `None`.
-///
-/// # Errors
-/// Returns [`KernelError::Namespace`] if the namespace cannot be entered or the new thread panics.
-pub fn in_namespace<T: Send>(namespace: Option<&Path>, work: impl FnOnce() -> T + Send) -> Result<T, KernelError> {
-    let Some(path) = namespace else {
-        return Ok(work());
-    };
-    let enter_and_run = || -> std::io::Result<T> {
-        let file = std::fs::File::open(path)?;
-        setns(&file, CloneFlags::CLONE_NEWNET)?;
-        Ok(work())
-    };
-    let joined = std::thread::scope(|scope| scope.spawn(enter_and_run).join());
-    let result = joined.unwrap_or_else(|_| Err(std::io::Error::other("the namespace thread panicked")));
-    result.map_err(|source| KernelError::Namespace { path: path.display().to_string(), source })
-}
 
 /// Runs a program to completion with `input` on stdin, and returns its stdout. A program that hangs is killed.
 pub(crate) fn run(

@@ -12,7 +12,7 @@ mod reset;
 mod socket;
 mod table;
 
-use crate::kernel::linux::program;
+use crate::kernel::linux::namespace::in_namespace;
 use crate::kernel::time_budget::TimeBudget;
 use crate::plan::Family;
 use crate::plan::flows::{Flow, FlowSelector, Frontend, ReplySource};
@@ -285,7 +285,7 @@ impl Worker {
     fn scan(&mut self, requests: &[DeleteRequest]) -> io::Result<usize> {
         let mut table = match self.table.take() {
             Some(table) => table,
-            None => program::in_namespace(self.namespace.as_deref(), Table::open).map_err(io::Error::other)??,
+            None => in_namespace(self.namespace.as_deref(), Table::open).map_err(io::Error::other)??,
         };
         let flow_count = usize::try_from(table.count()?).unwrap_or(usize::MAX);
         let mut deleted = 0;

@@ -13,7 +13,7 @@ mod settings;
 pub use settings::{SysctlStatus, preflight};
 
 use crate::kernel::linux::conntrack::ConntrackCleaner;
-use crate::kernel::linux::program;
+use crate::kernel::linux::namespace::in_namespace;
 use crate::kernel::linux::wire::{NetlinkSocket, Request};
 use crate::kernel::{Kernel, KernelError};
 use crate::plan::ipvs::diff::{cleanup, drain};
@@ -135,7 +135,7 @@ impl Ipvs {
     /// IPVS.
     #[must_use]
     pub fn is_installed(&self) -> bool {
-        let found = program::in_namespace(self.namespace.as_deref(), || {
+        let found = in_namespace(self.namespace.as_deref(), || {
             let mut route = NetlinkSocket::open(NETLINK_ROUTE)?;
             let mut netfilter = NetlinkSocket::open(NETLINK_NETFILTER)?;
             Ok::<bool, io::Error>(
@@ -183,7 +183,7 @@ impl Ipvs {
         let mut slot = self.sockets.locked();
         let mut sockets = match slot.take() {
             Some(sockets) => sockets,
-            None => program::in_namespace(self.namespace.as_deref(), Sockets::open)?.map_err(socket_open_error)?,
+            None => in_namespace(self.namespace.as_deref(), Sockets::open)?.map_err(socket_open_error)?,
         };
         let result =
             work(&mut sockets).map_err(|source| KernelError::Netlink { what: operation.to_owned(), source })?;
@@ -198,7 +198,7 @@ impl Ipvs {
     fn read_proc_file(&self, name: &str) -> Result<String, KernelError> {
         // Use `thread-self`, because `/proc/self/net` shows the main thread's network namespace.
         let path = Path::new("/proc/thread-self/net").join(name);
-        let contents = program::in_namespace(self.namespace.as_deref(), || std::fs::read_to_string(&path))?;
+        let contents = in_namespace(self.namespace.as_deref(), || std::fs::read_to_string(&path))?;
         contents.map_err(|source| KernelError::Netlink { what: path.display().to_string(), source })
     }
 

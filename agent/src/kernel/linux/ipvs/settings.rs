@@ -3,7 +3,7 @@
 //! They are set at startup, in the network namespace that the agent programs. Any that cannot be set is reported.
 
 use crate::kernel::KernelError;
-use crate::kernel::linux::program::in_namespace;
+use crate::kernel::linux::namespace::in_namespace;
 use std::fmt;
 use std::io;
 use std::path::Path;

@@ -11,6 +11,7 @@ pub(super) mod netlink;
 mod text;
 
 use crate::kernel::linux::conntrack::ConntrackCleaner;
+use crate::kernel::linux::namespace::in_namespace;
 use crate::kernel::linux::{program, starved};
 use crate::kernel::{Kernel, KernelError, WatchCallback};
 use crate::plan::nftables::set::family_name;
@@ -167,7 +168,7 @@ impl Nftables {
         let mut socket = match slot.take() {
             Some(socket) => socket,
             None => {
-                let opened = program::in_namespace(self.namespace.as_deref(), NftSocket::open);
+                let opened = in_namespace(self.namespace.as_deref(), NftSocket::open);
                 let socket = opened.map_err(io::Error::other)??;
                 if let Some(port) = port {
                     port.store(socket.port()?, Ordering::Release);
@@ -447,7 +448,7 @@ impl Kernel<NftablesPlane> for Nftables {
 
     fn watch(&self, mut callback: WatchCallback) -> Result<bool, KernelError> {
         let watch_error = |source| KernelError::Netlink { what: "subscribing to nftables changes".to_owned(), source };
-        let watch = program::in_namespace(self.namespace.as_deref(), Watch::open)?.map_err(watch_error)?;
+        let watch = in_namespace(self.namespace.as_deref(), Watch::open)?.map_err(watch_error)?;
         let port = self.writer_port.clone();
         let listen = move || {
             let (mut keep_watching, mut filtered_port) = (true, 0);
