@@ -196,7 +196,7 @@ fn list_of_releases_ends_with_this_build() {
     for release in releases().chain([version]) {
         assert!(changelog.contains(&format!("\n## {release}\n")), "{release} is not in the changelog");
     }
-    assert!(formats().len() >= 4 && releases().count() >= 2);
+    assert!(formats().len() >= 5 && releases().count() >= 3);
 }
 
 #[test]
