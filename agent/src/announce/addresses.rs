@@ -1,7 +1,7 @@
 //! The Layer2 addresses in which this node has a role, indexed by what each has to do next. Pure.
 
 use crate::announce::interfaces::Attachment;
-use crate::announce::ownership::{Observation, Outgoing, Ownership, State};
+use crate::announce::ownership::{Observation, Outgoing, Ownership, State, Step};
 use crate::announce::packet::Mac;
 use crate::announce::signature::NodeId;
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,7 +61,7 @@ impl Address {
         let ownership = &self.ownership;
         let watched = ownership.watched().and_then(|holder| {
             let is_attached = |interface| self.attachments.iter().any(|attachment| attachment.index == interface);
-            let claim = holder.claim.map(|(claim, _)| claim).filter(|claim| is_attached(claim.interface));
+            let claim = holder.claim().filter(|claim| is_attached(claim.interface));
             Some(WatchedHolder {
                 node: holder.node,
                 interface: claim.map(|claim| claim.interface).or(self.attachments.first().map(|first| first.index))?,
@@ -115,7 +115,7 @@ impl Addresses {
 
     /// Adds an address that is not there yet.
     pub fn insert(&mut self, ip: IpAddr, address: Address) {
-        self.scheduled.extend(address.ownership.next().map(|(due, _)| (due, ip)));
+        self.scheduled.extend(address.ownership.next().map(|step| (step.due, ip)));
         self.by_ip.insert(ip, address);
         self.has_changed = true;
     }
@@ -126,11 +126,11 @@ impl Addresses {
         let (before, old_step) = (address.summary(), address.ownership.next());
         let result = change(address);
         let (after, new_step) = (address.summary(), address.ownership.next());
-        if let Some((due, outgoing)) = old_step.filter(|_| old_step != new_step) {
+        if let Some(Step { due, outgoing }) = old_step.filter(|_| old_step != new_step) {
             self.scheduled.remove(&(due, ip));
             outgoing.map(|outgoing| self.queued.remove(&(ip.is_ipv6(), outgoing, due, ip)));
         }
-        self.scheduled.extend(new_step.filter(|_| old_step != new_step).map(|(due, _)| (due, ip)));
+        self.scheduled.extend(new_step.filter(|_| old_step != new_step).map(|step| (step.due, ip)));
         if after.state != before.state {
             self.transitions.push(Transition { address: ip, from: before.state, to: after.state });
         }
@@ -152,7 +152,7 @@ impl Addresses {
     /// step may send a packet.
     pub fn next_step(&mut self, now: Duration, may_send: [bool; 2]) -> Option<IpAddr> {
         while let Some((due, ip)) = self.scheduled.first().copied().filter(|(due, _)| *due <= now) {
-            match self.by_ip.get(&ip).and_then(|address| address.ownership.next()?.1) {
+            match self.by_ip.get(&ip).and_then(|address| address.ownership.next()?.outgoing) {
                 Some(outgoing) => {
                     self.scheduled.pop_first();
                     self.queued.insert((ip.is_ipv6(), outgoing, due, ip));

@@ -1,11 +1,10 @@
 //! Tells the servers, the log and the metrics what happens to this node's addresses.
 
 use crate::announce::addresses::Transition;
-use crate::announce::ownership::{Observation, State};
+use crate::announce::ownership::{Cause, Observation, State};
 use crate::announce::packet::Mac;
 use crate::announce::responder::Responder;
 use crate::announce::standby::SegmentId;
-use crate::announce::takeover::Cause;
 use crate::server_link::ServerLink;
 use fairlead_proto::v1::agent_message::Kind;
 use fairlead_proto::v1::{AddressObservation, AddressReport, AddressReports};

@@ -6,11 +6,12 @@ use crate::announce::interfaces::{Attachment, Interfaces};
 use crate::announce::ownership::{Observation, Outgoing, Ownership, State, Surroundings};
 use crate::announce::pacer::Pacer;
 use crate::announce::packet::{self, Frame, Mac, Message, Query};
-use crate::announce::role::Role;
+use crate::announce::role::{Freshness, Role};
 use crate::announce::signature::{Fitness, NodeId};
 use crate::announce::standby::{Hosts, SegmentId, Standby};
 use crate::announce::takeover::Claim;
 use crate::announce::watched::WatchedAddress;
+use crate::plan::Family;
 use fairlead_proto::mutant::{FailoverMutant, is_failover_on};
 use fairlead_proto::v1::AddressAssignment;
 use std::collections::{BTreeMap, BTreeSet};
@@ -93,8 +94,9 @@ impl Responder {
             return;
         };
         let (names, attachments) = (assignment.interfaces.clone(), self.interfaces.select(ip, &assignment.interfaces));
+        let freshness = if is_fresh { Freshness::Fresh } else { Freshness::MayBeStale };
         if self.addresses.get(ip).is_none() {
-            let ownership = Ownership::new(now, role, ip.is_ipv6(), is_fresh);
+            let ownership = Ownership::new(now, role, Family::from_ip(ip), freshness);
             return self
                 .addresses
                 .insert(ip, Address { ownership, names, attachments, replies: ReplyLimit::default() });
@@ -102,7 +104,7 @@ impl Responder {
         self.addresses.modify(ip, |address| {
             address.names = names;
             attach(address, attachments, now);
-            address.ownership.assigned(now, role, is_fresh);
+            address.ownership.assigned(now, role, freshness);
         });
         self.is_outdated = true;
     }

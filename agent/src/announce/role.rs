@@ -3,26 +3,48 @@
 use crate::announce::signature::{NodeId, Term};
 use fairlead_proto::v1::AddressAssignment;
 
+/// Whether an assignment can be relied on to be the servers' latest.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Freshness {
+    /// A server has just sent it.
+    Fresh,
+    /// It comes from a saved view or an earlier stream, or it waited while this process did not run.
+    MayBeStale,
+}
+
 /// The nodes of a Layer2 address, of which this node is one.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Role {
+    /// This node.
     pub own: NodeId,
+    /// The node that the servers have chosen to answer.
     pub owner: NodeId,
+    /// The nodes that take over without the servers, in that order.
     pub successors: Vec<NodeId>,
+    /// Rises whenever the owner changes.
     pub generation: u64,
-    /// The address is new, and no node may answer for it yet.
+    /// The address is new, and no node may answer for it yet. Only its owner has a role.
     pub is_new: bool,
-    /// The servers know that another machine uses the address.
+    /// The servers know that another machine uses the address. Only its owner has a role.
     pub has_conflict: bool,
 }
 
 impl Role {
     /// Returns the role of the node `own`, or `None` if it has nothing to do with the address.
     pub fn new(own: &str, assignment: &AddressAssignment) -> Option<Self> {
-        let owner = assignment.nodes.first().filter(|_| !assignment.routed)?;
-        let (is_new, has_conflict) = (assignment.probing, !assignment.conflict.is_empty());
-        let is_successor = !is_new && !has_conflict && assignment.successors.iter().any(|name| name == own);
-        (owner == own || is_successor).then(|| Self {
+        if assignment.routed {
+            return None;
+        }
+        let owner = assignment.nodes.first()?;
+        let is_new = assignment.probing;
+        let has_conflict = !assignment.conflict.is_empty();
+        // While the owner is meant to be silent, there is nothing to take over.
+        let is_announced = !is_new && !has_conflict;
+        let is_successor = is_announced && assignment.successors.iter().any(|name| name == own);
+        if owner != own && !is_successor {
+            return None;
+        }
+        Some(Self {
             own: NodeId::new(own),
             owner: NodeId::new(owner),
             successors: assignment.successors.iter().map(|name| NodeId::new(name)).collect(),
@@ -36,6 +58,11 @@ impl Role {
         self.own == self.owner
     }
 
+    /// Returns whether the servers have chosen an owner since `earlier`, even if it is the same node again.
+    pub fn has_moved_since(&self, earlier: &Self) -> bool {
+        self.owner != earlier.owner || self.generation != earlier.generation
+    }
+
     /// Returns the term of the owner.
     pub fn term(&self) -> Term {
         Term { generation: self.generation, takeovers: 0 }
@@ -43,7 +70,8 @@ impl Role {
 
     /// Returns the number of nodes that take over from `holder` before this one. A deposed owner comes last.
     pub fn rank(&self, holder: NodeId) -> u32 {
-        let before = self.successors.iter().filter(|node| **node != holder).take_while(|node| **node != self.own);
+        let candidates = self.successors.iter().filter(|node| **node != holder);
+        let before = candidates.take_while(|node| **node != self.own);
         u32::try_from(before.count()).unwrap_or(u32::MAX)
     }
 }

@@ -11,50 +11,29 @@ use std::time::Duration;
 /// The first successor starts to take over after this much silence of the holder's host. With the probe that follows,
 /// a round trip may suddenly grow by 290 ms.
 const HOST_SILENCE: Duration = Duration::from_millis(240);
-/// Each further successor waits this much longer.
-pub const STAGGER: Duration = Duration::from_millis(250);
-/// A node that cannot serve the address comes after all others.
+/// Each further successor waits this much longer, in which the one before it probes and announces.
+const STAGGER: Duration = Duration::from_millis(250);
+/// The same for evidence that is gathered less often, so that the successors do not get it at the same time.
+pub const SLOW_STAGGER: Duration = STAGGER.saturating_mul(2);
+/// A node that cannot serve the address waits this many ranks longer, which puts it after the owner and all three
+/// successors.
 const UNFIT_RANKS: u32 = 4;
-/// Patience with a holder whose host responds. It outlasts a restart of the agent, and the leader's own limit.
+/// Patience with a holder whose host responds. It outlasts a restart of the agent, and the 10 s after which the leader
+/// moves the address itself.
 const AGENT_SILENCE: Duration = Duration::from_secs(12);
-/// The same for the owner, while another node holds its address.
+/// The same for the owner, while another node holds its address. It is shorter because the leader watches only the
+/// owner, and will not step in.
 const OWNER_PATIENCE: Duration = Duration::from_secs(2);
-/// Patience with a holder whose host has never responded.
+/// Patience with a holder whose host has never responded. Nothing suggests that only its agent is away.
 const UNHEARD_SILENCE: Duration = Duration::from_secs(1);
-/// How long servers get to confirm the view, before such a holder is presumed dead.
+/// How long servers get to confirm the view, before a holder that is left to them is presumed dead. It leaves time for
+/// one request to time out.
 const SERVER_PATIENCE: Duration = Duration::from_secs(3);
-/// First and longest duration of [`Distrust`].
-const DISTRUST: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(3_600));
 
-/// Keeps a node from taking an address over again and again for failed path tests, none of which has passed since.
-/// The fault may be in its own firewall, or in all nodes', and then no move helps.
-#[derive(Clone, Debug, Default)]
-pub struct Distrust {
-    takeovers: u32,
-    until: Duration,
-}
-
-impl Distrust {
-    /// Records a takeover that rests on a failed path test.
-    pub fn raise(&mut self, now: Duration) {
-        self.until = now + DISTRUST.0.saturating_mul(2_u32.saturating_pow(self.takeovers)).min(DISTRUST.1);
-        self.takeovers = self.takeovers.saturating_add(1);
-    }
-
-    pub fn is_over(&self, now: Duration) -> bool {
-        now >= self.until
-    }
-}
-
-/// Why a node probes an address before it answers.
+/// Why a node takes an address from its holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Cause {
-    /// The address may belong to another machine.
-    FirstUse,
-    /// A server has just assigned it.
-    Assigned,
-    /// Another node may have taken over unnoticed.
-    Doubt,
+pub enum Reason {
+    /// The holder's host does not respond at its own address.
     HostSilent,
     /// The holder does not answer for the address.
     Unanswered,
@@ -64,35 +43,14 @@ pub enum Cause {
     PathFailed,
 }
 
-impl Cause {
-    /// Returns the label in logs and metrics if this is a takeover.
-    pub fn takeover_label(self) -> Option<&'static str> {
-        match self {
-            Self::FirstUse | Self::Assigned | Self::Doubt => None,
-            Self::HostSilent => Some("host-silent"),
-            Self::Unanswered => Some("unanswered"),
-            Self::HolderUnfit => Some("holder-unfit"),
-            Self::PathFailed => Some("path-failed"),
-        }
-    }
-
-    /// Returns the number of probes, and the wait after each.
-    pub fn probes(self) -> (usize, Duration) {
-        let (count, milliseconds) = match self {
-            Self::FirstUse => (3, 333),
-            Self::Assigned | Self::HostSilent | Self::PathFailed => (1, 50),
-            Self::Doubt => (3, 100),
-            Self::Unanswered | Self::HolderUnfit => (4, 100),
-        };
-        (count, Duration::from_millis(milliseconds))
-    }
-}
-
 /// A frame in which another host presents the address as its own.
 #[derive(Clone, Copy, Debug)]
 pub struct Claim {
+    /// Index of the interface on which it arrived.
     pub interface: u32,
+    /// The sender.
     pub mac: Mac,
+    /// `None` if the sender is a foreign machine.
     pub signature: Option<Signature>,
     /// Whether it went to all neighbors.
     pub is_announcement: bool,
@@ -101,15 +59,35 @@ pub struct Claim {
 /// What this node has observed of a holder and of its own link.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Evidence {
-    /// Whether the holder has an address on the segment.
+    /// Whether the holder has an address of its own on the segment, at which its host is probed.
     pub has_host: bool,
+    /// When the host last responded there.
     pub host_heard_at: Option<Duration>,
     /// For how long the host has been silent while a witness responds.
     pub host_silence: Option<Duration>,
     /// For how long the holder has left probes of an address unanswered.
     pub unanswered: Duration,
+    /// Whether any neighbor has just responded to this node.
     pub is_connected: bool,
+    /// Whether the gateway responds to this node.
     pub reaches_gateway: bool,
+}
+
+/// This node, as the one that would take over.
+#[derive(Clone, Copy, Debug)]
+pub struct Candidate {
+    /// The number of nodes that take over before it.
+    pub rank: u32,
+    pub fitness: Fitness,
+    /// Whether the view names it as the owner.
+    pub is_owner: bool,
+}
+
+impl Candidate {
+    /// Returns the number of turns that it leaves to other nodes.
+    fn turns_to_wait(self) -> u32 {
+        if self.fitness == Fitness::Fit { self.rank } else { self.rank + UNFIT_RANKS }
+    }
 }
 
 /// What follows from the evidence.
@@ -118,7 +96,7 @@ pub enum Verdict {
     Wait,
     /// Find out whether servers are there to decide.
     AskServers,
-    TakeOver(Cause),
+    TakeOver(Reason),
 }
 
 /// The node that answers for an address, as far as this node knows.
@@ -127,24 +105,39 @@ pub struct Holder {
     pub node: NodeId,
     /// When this node began to regard it as the holder.
     pub since: Duration,
-    /// Its last claim, and when that arrived.
-    pub claim: Option<(Claim, Duration)>,
+    /// Its last claim.
+    claim: Option<Claim>,
+    /// When that arrived. Equal to `since` until there is one.
+    claimed_at: Duration,
     /// Since when its claims have not been [`Fitness::Fit`].
     unfit_since: Option<Duration>,
-    /// When the servers were first asked about it.
-    asked_at: Option<Duration>,
-    /// Whether servers have confirmed it although this node cannot hear it.
-    pub is_confirmed: bool,
+    servers: Servers,
+}
+
+/// Whether servers are there to replace a holder that this node should not.
+#[derive(Clone, Copy, Debug)]
+enum Servers {
+    NotAsked,
+    /// They were asked to confirm the view, and have not.
+    Asked {
+        at: Duration,
+    },
+    Confirmed,
 }
 
 impl Holder {
     pub fn new(node: NodeId, now: Duration) -> Self {
-        Self { node, since: now, claim: None, unfit_since: None, asked_at: None, is_confirmed: false }
+        Self { node, since: now, claim: None, claimed_at: now, unfit_since: None, servers: Servers::NotAsked }
+    }
+
+    /// Returns the last claim, or `None` if the holder has not been heard.
+    pub fn claim(&self) -> Option<Claim> {
+        self.claim
     }
 
     /// Returns the signature of the last claim.
     pub fn signature(&self) -> Option<Signature> {
-        self.claim?.0.signature
+        self.claim?.signature
     }
 
     /// Returns whether the holder says that it cannot serve the address.
@@ -154,58 +147,90 @@ impl Holder {
 
     /// Records a claim of the holder.
     pub fn hear(&mut self, claim: Claim, now: Duration) {
+        self.claim = Some(claim);
+        self.claimed_at = now;
         let is_unfit = claim.signature.is_some_and(|signature| signature.fitness != Fitness::Fit);
-        (self.claim, self.unfit_since) = (Some((claim, now)), is_unfit.then(|| self.unfit_since.unwrap_or(now)));
+        if is_unfit {
+            self.unfit_since.get_or_insert(now);
+        } else {
+            self.unfit_since = None;
+        }
     }
 
-    /// Judges the holder for a node of this `rank` and `fitness`.
-    pub fn judge(
-        &mut self,
-        now: Duration,
-        evidence: &Evidence,
-        rank: u32,
-        fitness: Fitness,
-        is_owner: bool,
-    ) -> Verdict {
+    /// Records that a server has confirmed the view, so the servers can replace the holder if it is dead.
+    pub fn confirm(&mut self) {
+        self.servers = Servers::Confirmed;
+    }
+
+    /// Decides whether `candidate` should take over from the holder.
+    pub fn judge(&mut self, now: Duration, evidence: &Evidence, candidate: Candidate) -> Verdict {
+        // A node that hears nobody may be the one that is cut off.
         if !evidence.is_connected {
             return Verdict::Wait;
         }
-        let stagger = STAGGER * (rank + if fitness == Fitness::Fit { 0 } else { UNFIT_RANKS });
-        let unclaimed = now.saturating_sub(self.claim.map_or(self.since, |(_, at)| at));
+        let stagger = STAGGER * candidate.turns_to_wait();
+        let slow_stagger = SLOW_STAGGER * candidate.turns_to_wait();
+
+        // The evidence covers all of the holder's addresses. Silence from before its last claim of this one is refuted.
+        let unclaimed = now.saturating_sub(self.claimed_at);
         let host_silence = evidence.host_silence.unwrap_or_default().min(unclaimed);
         let unanswered = evidence.unanswered.min(unclaimed);
-        if self.claim.is_none() && evidence.host_heard_at <= Some(self.since) {
-            return if unanswered < UNHEARD_SILENCE { Verdict::Wait } else { self.leave_to_servers(now, stagger) };
+
+        let has_host_responded = evidence.host_heard_at.is_some_and(|at| at > self.since);
+        if self.claim.is_none() && !has_host_responded {
+            if unanswered < UNHEARD_SILENCE {
+                return Verdict::Wait;
+            }
+            return self.leave_to_servers(now, slow_stagger);
         }
-        let patience = match evidence.has_host && evidence.host_heard_at.is_none() {
-            true => UNHEARD_SILENCE,
-            false if is_owner => OWNER_PATIENCE,
-            false => AGENT_SILENCE,
-        };
+
+        // A host's silence means something only if it used to respond.
         let is_host_silent = evidence.host_heard_at.is_some() && host_silence >= HOST_SILENCE + stagger;
-        if is_host_silent || unanswered >= patience + 2 * stagger {
-            return match fitness {
-                Fitness::Unfit if !is_owner => self.leave_to_servers(now, stagger),
-                _ => Verdict::TakeOver(if is_host_silent { Cause::HostSilent } else { Cause::Unanswered }),
-            };
+        let is_agent_silent = unanswered >= patience(evidence, candidate) + slow_stagger;
+        if is_host_silent || is_agent_silent {
+            // The servers may know a node that can serve the address.
+            if candidate.fitness == Fitness::Unfit && !candidate.is_owner {
+                return self.leave_to_servers(now, slow_stagger);
+            }
+            let reason = if is_host_silent { Reason::HostSilent } else { Reason::Unanswered };
+            return Verdict::TakeOver(reason);
         }
-        let is_better = fitness == Fitness::Fit
-            && self.signature().is_some_and(|theirs| theirs.fitness == Fitness::Unfit || evidence.reaches_gateway);
-        match self.unfit_since {
-            Some(since) if is_better && now >= since + stagger => Verdict::TakeOver(Cause::HolderUnfit),
-            _ => Verdict::Wait,
+
+        let has_stayed_unfit = self.unfit_since.is_some_and(|since| now >= since + stagger);
+        if has_stayed_unfit && self.is_worse_than(candidate, evidence) {
+            return Verdict::TakeOver(Reason::HolderUnfit);
         }
+        Verdict::Wait
+    }
+
+    /// Returns whether `candidate` would serve the address better than this unfit holder.
+    fn is_worse_than(&self, candidate: Candidate, evidence: &Evidence) -> bool {
+        let Some(theirs) = self.signature() else { return false };
+        // A gateway that fails for all nodes must not move anything.
+        let is_holders_fault = theirs.fitness == Fitness::Unfit || evidence.reaches_gateway;
+        candidate.fitness == Fitness::Fit && is_holders_fault
     }
 
     /// Takes over only if no server responds.
     fn leave_to_servers(&mut self, now: Duration, stagger: Duration) -> Verdict {
-        if self.is_confirmed {
-            return Verdict::Wait;
+        match self.servers {
+            Servers::NotAsked => {
+                self.servers = Servers::Asked { at: now };
+                Verdict::AskServers
+            }
+            Servers::Asked { at } if now >= at + SERVER_PATIENCE + stagger => Verdict::TakeOver(Reason::Unanswered),
+            Servers::Asked { .. } | Servers::Confirmed => Verdict::Wait,
         }
-        match self.asked_at.replace(self.asked_at.unwrap_or(now)) {
-            None => Verdict::AskServers,
-            Some(at) if now >= at + SERVER_PATIENCE + 2 * stagger => Verdict::TakeOver(Cause::Unanswered),
-            Some(_) => Verdict::Wait,
-        }
+    }
+}
+
+/// Returns for how long a holder may leave probes of its addresses unanswered.
+fn patience(evidence: &Evidence, candidate: Candidate) -> Duration {
+    if evidence.has_host && evidence.host_heard_at.is_none() {
+        UNHEARD_SILENCE
+    } else if candidate.is_owner {
+        OWNER_PATIENCE
+    } else {
+        AGENT_SILENCE
     }
 }

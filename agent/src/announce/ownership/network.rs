@@ -1,92 +1,164 @@
 //! How an address reacts to other hosts' claims, and to evidence about its holder.
 
-use super::{CONFLICT_DELAY, CONFLICT_INTERVALS, Ownership, State};
+use super::Ownership;
+use super::back_off::Distrust;
+use super::states::{CONFLICT_DELAY, Conflict, Phase, Purpose, StandbyTimer};
+use super::steps::CONFLICT_PROBE_INTERVAL;
 use crate::announce::packet::Mac;
 use crate::announce::signature::{Fitness, Signature};
-use crate::announce::takeover::{Cause, Claim, Distrust, Evidence, Holder, STAGGER, Verdict};
+use crate::announce::takeover::{Candidate, Claim, Evidence, Holder, Reason, SLOW_STAGGER, Verdict};
 use std::time::Duration;
 
+/// Interval between the probes of a foreign machine that keeps answering after [`CONFLICT_DELAY`]. Such a conflict can
+/// last indefinitely, and all that is left to find out is when it ends.
+const KNOWN_CONFLICT_PROBE_INTERVAL: Duration = Duration::from_secs(2);
+
+/// Claims.
 impl Ownership {
     /// Another host has claimed the address.
     pub fn claimed(&mut self, now: Duration, claim: Claim) {
-        let Some(theirs) = claim.signature.filter(|_| !self.role.is_new) else {
-            return self.claimed_by_foreigner(now, claim.mac);
-        };
-        let is_newer = self.heard_term < Some(theirs.term);
-        self.heard_term = self.heard_term.max(Some(theirs.term));
-        // Clients follow the last announcement, whatever its term.
-        let is_followed = is_newer || claim.is_announcement || theirs.node == self.holder.node;
-        match self.state {
-            State::Holding if theirs.fitness == Fitness::HandingOver => {}
-            State::Holding if (theirs.term, theirs.node) < (self.term, self.role.own) => self.announce(now),
-            State::Holding => {
-                self.count_loss(now);
-                self.follow(now, claim, theirs);
-            }
-            State::Probing(cause) if self.may_displace(cause, theirs, is_followed) => {
-                // The answer ends the search, but a foreign machine still gets time to answer too.
-                (self.owes_announcement, self.has_moved) = (Some(true), true);
-                if self.sent > 0 && cause != Cause::FirstUse {
-                    self.sent = cause.probes().0;
-                }
-            }
-            _ if theirs.fitness == Fitness::HandingOver => {}
-            State::Standby if !is_followed && self.holder.claim.is_some() => {}
-            State::Standby | State::Probing(_) | State::HandingOver => self.follow(now, claim, theirs),
-            State::Unused | State::Conflict(_) | State::Released => {}
+        match claim.signature {
+            // No node of this cluster answers for a new address, so even a signed claim is a foreign machine's.
+            Some(theirs) if !self.role.is_new => self.claimed_by_node(now, claim, theirs),
+            _ => self.claimed_by_foreigner(now, claim.mac),
         }
     }
 
-    fn may_displace(&self, cause: Cause, theirs: Signature, is_followed: bool) -> bool {
-        let is_holder = theirs.node == self.holder.node;
-        // A former holder that never learned of the failed one. Clients do not use it, and it will not announce.
-        let is_outdated = !is_followed && self.holder.claim.is_some();
-        theirs.fitness == Fitness::HandingOver
-            || match cause {
-                Cause::FirstUse | Cause::Assigned | Cause::Doubt => theirs.term < self.term,
-                Cause::PathFailed => is_holder || is_outdated,
-                Cause::HolderUnfit => (is_holder && theirs.fitness != Fitness::Fit) || is_outdated,
-                Cause::HostSilent | Cause::Unanswered => is_outdated,
-            }
+    fn claimed_by_node(&mut self, now: Duration, claim: Claim, theirs: Signature) {
+        let is_outdated = self.is_outdated(claim, theirs);
+        self.heard_term = self.heard_term.max(Some(theirs.term));
+        // Such a node yields to whoever answers next, so nobody yields to it.
+        let is_handing_over = theirs.fitness == Fitness::HandingOver;
+        let may_displace = is_handing_over || is_outdated || self.is_probing_against(theirs);
+        match &mut self.phase {
+            Phase::Probing(probing) if may_displace => probing.record_rival(),
+            _ if is_handing_over => {}
+            Phase::Holding(_) => self.contest(now, claim, theirs),
+            Phase::Standby(_) if is_outdated => {}
+            Phase::Standby(_) | Phase::Probing(_) | Phase::HandingOver(_) => self.follow(now, claim, theirs),
+            Phase::Unused(_) | Phase::Conflict(_) | Phase::Released => {}
+        }
+    }
+
+    /// Returns whether a claim comes from a former holder that never learned of the watched one. Clients do not use
+    /// that node, and it will not announce.
+    fn is_outdated(&self, claim: Claim, theirs: Signature) -> bool {
+        let Some(holder) = self.watched() else { return false };
+        // A holder that was never heard is only the view's guess, and any claim is better than that.
+        if holder.claim().is_none() || theirs.node == holder.node {
+            return false;
+        }
+        let is_newer = self.heard_term < Some(theirs.term);
+        // Clients follow the last announcement, whatever its term.
+        !is_newer && !claim.is_announcement
+    }
+
+    /// Returns whether this node is probing, and the purpose of that stands although `theirs` answers.
+    fn is_probing_against(&self, theirs: Signature) -> bool {
+        let Phase::Probing(probing) = &self.phase else { return false };
+        let Purpose::Takeover { reason, holder } = &probing.purpose else {
+            return theirs.term < self.term;
+        };
+        let is_holder = theirs.node == holder.node;
+        match reason {
+            // A holder that cannot forward still answers probes.
+            Reason::PathFailed => is_holder,
+            Reason::HolderUnfit => is_holder && theirs.fitness != Fitness::Fit,
+            // An answer refutes these.
+            Reason::HostSilent | Reason::Unanswered => false,
+        }
+    }
+
+    /// Decides between this holder and another. Both reach the same result: the higher term wins, then the higher ID.
+    fn contest(&mut self, now: Duration, claim: Claim, theirs: Signature) {
+        let has_won = (self.term, self.role.own) > (theirs.term, theirs.node);
+        if has_won {
+            // Clients may have cached the loser.
+            self.announce(now);
+        } else {
+            self.back_off.count_loss(now);
+            self.follow(now, claim, theirs);
+        }
+    }
+
+    /// Accepts the node that has made a claim as the holder.
+    fn follow(&mut self, now: Duration, claim: Claim, theirs: Signature) {
+        let mut holder = match self.watched() {
+            Some(known) if known.node == theirs.node => known.clone(),
+            _ => Holder::new(theirs.node, now),
+        };
+        holder.hear(claim, now);
+        if let Phase::Standby(standby) = &mut self.phase {
+            // Entering the state again would drop its timer, and a confirmation that is under way.
+            standby.holder = holder;
+            self.dispute(now);
+        } else {
+            self.stand_by(now, holder);
+        }
     }
 
     fn claimed_by_foreigner(&mut self, now: Duration, mac: Mac) {
-        self.conflict_heard_at = now;
-        match self.state {
-            State::Holding | State::Probing(_) | State::Unused => {
-                self.enter(State::Conflict(mac), now, Some(now + CONFLICT_INTERVALS.0));
+        match &mut self.phase {
+            Phase::Holding(_) | Phase::Probing(_) | Phase::Unused(_) => {
+                let due = now + CONFLICT_PROBE_INTERVAL;
+                self.phase = Phase::Conflict(Conflict { mac, since: now, heard_at: now, unanswered: 0, due });
             }
-            State::Conflict(_) => {
-                let is_known = now >= self.entered_at + CONFLICT_DELAY;
-                self.sent = 0;
-                self.due = Some(now + if is_known { CONFLICT_INTERVALS.1 } else { CONFLICT_INTERVALS.0 });
+            Phase::Conflict(conflict) => {
+                let is_known = now >= conflict.since + CONFLICT_DELAY;
+                let interval = if is_known { KNOWN_CONFLICT_PROBE_INTERVAL } else { CONFLICT_PROBE_INTERVAL };
+                conflict.heard_at = now;
+                conflict.unanswered = 0;
+                conflict.due = now + interval;
             }
-            State::HandingOver => self.stand_by_for_owner(now),
-            State::Standby | State::Released => {}
+            // This may be the new owner, if it runs a release that does not sign.
+            Phase::HandingOver(_) => self.stand_by_for_owner(now),
+            Phase::Standby(_) | Phase::Released => {}
         }
     }
+}
 
-    /// Weighs what is known about the holder.
+/// Evidence.
+impl Ownership {
+    /// Weighs what is known about the holder. `fitness` is this node's.
     pub fn observe(&mut self, now: Duration, evidence: &Evidence, fitness: Fitness) {
-        if self.state == State::Probing(Cause::HostSilent) && evidence.host_silence.is_none() {
-            return self.stand_by(now);
+        // The host has responded after all, or the silence may be this node's own fault.
+        if let Phase::Probing(probing) = &self.phase
+            && let Purpose::Takeover { reason: Reason::HostSilent, holder } = &probing.purpose
+            && evidence.host_silence.is_none()
+        {
+            self.stand_by(now, holder.clone());
+            return;
         }
-        let (rank, is_owner) = (self.role.rank(self.holder.node), self.role.is_owner());
-        match (self.state == State::Standby).then(|| self.holder.judge(now, evidence, rank, fitness, is_owner)) {
-            Some(Verdict::AskServers) => self.doubted_at = Some(now),
-            Some(Verdict::TakeOver(cause)) if cause != Cause::HolderUnfit || now >= self.displace_after => {
-                self.probe(cause, now, now);
+        let Phase::Standby(standby) = &mut self.phase else { return };
+        let rank = self.role.rank(standby.holder.node);
+        let candidate = Candidate { rank, fitness, is_owner: self.role.is_owner() };
+        match standby.holder.judge(now, evidence, candidate) {
+            Verdict::Wait => {}
+            Verdict::AskServers => self.doubted_at = Some(now),
+            // An unfit holder is alive, so the back-off applies.
+            Verdict::TakeOver(Reason::HolderUnfit) if !self.back_off.is_over(now) => {}
+            Verdict::TakeOver(reason) => {
+                let holder = standby.holder.clone();
+                self.probe(Purpose::Takeover { reason, holder }, now);
             }
-            _ => {}
         }
     }
 
-    /// Connections through the holder failed in a test at `tested_at`.
+    /// Connections through the holder failed in a test at `tested_at`. `fitness` is this node's.
     pub fn path_failed(&mut self, now: Duration, tested_at: Duration, fitness: Fitness) {
-        let is_current = self.state == State::Standby && tested_at >= self.holder.since;
-        if is_current && fitness == Fitness::Fit && now >= self.displace_after && self.distrust.is_over(now) {
-            self.probe(Cause::PathFailed, now, now + STAGGER * 2 * self.role.rank(self.holder.node));
+        let Phase::Standby(standby) = &self.phase else { return };
+        // An earlier test went through another holder, or was made while this node may have missed frames.
+        if tested_at < standby.holder.since {
+            return;
         }
+        let may_take_over = fitness == Fitness::Fit && self.back_off.is_over(now) && self.distrust.is_over(now);
+        if !may_take_over {
+            return;
+        }
+        let holder = standby.holder.clone();
+        // All successors test the holder, and those before this one go first.
+        let start = now + SLOW_STAGGER * self.role.rank(holder.node);
+        self.probe(Purpose::Takeover { reason: Reason::PathFailed, holder }, start);
     }
 
     /// A connection through the holder has passed, so this node's tests can be trusted.
@@ -96,25 +168,33 @@ impl Ownership {
 
     /// Makes a node on standby ask the holder about the address now.
     pub fn check_holder(&mut self, now: Duration) {
-        if self.state == State::Standby && self.due.is_none() {
-            (self.sent, self.due) = (0, Some(now));
+        if let Phase::Standby(standby) = &mut self.phase
+            && standby.timer == StandbyTimer::Idle
+        {
+            standby.timer = StandbyTimer::CheckHolder { due: now };
         }
     }
 
     /// This node may have missed frames, because its link was down or the process did not run.
     pub fn interrupted(&mut self, now: Duration) {
-        match self.state {
-            State::Holding | State::Probing(Cause::Assigned | Cause::Doubt) => {
-                (self.doubted_at, self.has_moved) = (Some(now), true);
-                self.probe(Cause::Doubt, now, now);
+        // What was known about the holder may be obsolete, including the reason to take over from it.
+        if let Some(holder) = self.watched() {
+            self.stand_by(now, Holder::new(holder.node, now));
+            return;
+        }
+        match &self.phase {
+            Phase::Unused(_) => self.probe(Purpose::FirstUse, now),
+            Phase::Probing(probing) if matches!(probing.purpose, Purpose::FirstUse) => {
+                self.probe(Purpose::FirstUse, now);
             }
-            State::Unused | State::Probing(Cause::FirstUse) => self.probe(Cause::FirstUse, now, now),
-            State::HandingOver => self.stand_by_for_owner(now),
-            State::Standby | State::Probing(_) => {
-                self.holder = Holder::new(self.holder.node, now);
-                self.stand_by(now);
+            // A successor may have taken over meanwhile.
+            Phase::Holding(_) | Phase::Probing(_) => {
+                self.doubted_at = Some(now);
+                self.probe(Purpose::Doubt, now);
             }
-            State::Conflict(_) | State::Released => {}
+            // The new owner's claim may be among the missed frames.
+            Phase::HandingOver(_) => self.stand_by_for_owner(now),
+            Phase::Standby(_) | Phase::Conflict(_) | Phase::Released => {}
         }
     }
 }

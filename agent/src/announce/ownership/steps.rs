@@ -1,77 +1,237 @@
 //! What an address does when its timer is due: probing, announcing and searching for another holder.
+//!
+//! [`Ownership::next`] tells the packet of a step in advance, so that the step can wait its turn with the pacer.
 
-use super::{CONFLICT_INTERVALS, Outgoing, Ownership, State, Surroundings};
+use super::Ownership;
+use super::states::{Announcements, Holding, NeighborCaches, Phase, Probing, Purpose, StandbyTimer, Unused};
+use crate::announce::role::Freshness;
 use crate::announce::signature::Fitness;
+use crate::announce::takeover::Reason;
+use crate::plan::Family;
 use std::time::Duration;
 
-/// Pauses between the announcements. RFC 5227 has two, 2 s apart. The first is followed by its form as an ARP reply,
-/// the only one that some devices accept.
-const ARP_PAUSES: [Duration; 2] = [Duration::ZERO, Duration::from_secs(2)];
-/// RFC 4861, section 7.2.6, allows three, at least 1 s apart.
-const NDP_PAUSES: [Duration; 2] = [ANNOUNCEMENT_SPACING; 2];
-/// Minimum time from one announcement to the first of another series.
+/// Time between the two ARP announcements: ANNOUNCE_INTERVAL of RFC 5227.
+const ARP_ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
+/// Minimum time from one announcement to the first of another series, and between those of NDP. RFC 4861, section
+/// 7.2.6, allows three, at least 1 s apart.
 const ANNOUNCEMENT_SPACING: Duration = Duration::from_millis(1_050);
 /// Minimum time between two series after conflicts with a foreign machine: DEFEND_INTERVAL of RFC 5227.
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 /// A holder in doubt announces after this long if no server confirms it, because a successor may have come and gone.
+/// It leaves time for a request to confirm the view to time out.
 const DOUBT_PERIOD: Duration = Duration::from_secs(3);
-/// A node that has taken over gives the servers' other choice this long to show itself.
+/// A node that has taken over gives the servers' other choice this long to program its rules, probe and show itself.
 const NEW_OWNER_PATIENCE: Duration = Duration::from_millis(1_500);
+/// Interval between the probes of a foreign machine that is not known to stay, or has missed a probe. It is short so
+/// that the address is soon served again, or the conflict reported.
+pub const CONFLICT_PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// A foreign machine is gone after this many unanswered probes.
+const CONFLICT_PROBES: usize = 3;
+
+/// A packet that is due, the most urgent first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Outgoing {
+    /// Tells all neighbors that the address has moved here.
+    Announcement,
+    /// Asks who answers for an address that may have to move here.
+    Probe,
+    /// The same for an address that has no clients yet.
+    FirstProbe,
+    /// An announcement that may wait. `is_reply` selects the second form of ARP.
+    Repetition { is_reply: bool },
+    /// Looks for another holder, or for a foreign machine.
+    Search,
+}
+
+/// The next call of [`Ownership::step`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Step {
+    pub due: Duration,
+    /// The packet that it sends. A search may turn out to be unnecessary.
+    pub outgoing: Option<Outgoing>,
+}
+
+impl Step {
+    fn sending(outgoing: Outgoing, due: Duration) -> Self {
+        Self { due, outgoing: Some(outgoing) }
+    }
+
+    fn silent(due: Duration) -> Self {
+        Self { due, outgoing: None }
+    }
+}
+
+/// The circumstances of a step.
+#[derive(Clone, Copy, Debug)]
+pub struct Surroundings {
+    pub now: Duration,
+    /// How well this node can serve the address.
+    pub fitness: Fitness,
+    /// Whether a neighbor on the address's interface has just responded.
+    pub is_connected: bool,
+    /// Interval between searches for another holder. It grows with the number of addresses.
+    pub search_interval: Duration,
+}
 
 impl Ownership {
+    /// Returns the next step, or `None` if the address only waits for events.
+    pub fn next(&self) -> Option<Step> {
+        match &self.phase {
+            Phase::Standby(standby) => match standby.timer {
+                StandbyTimer::Idle => None,
+                StandbyTimer::CheckHolder { due } => Some(Step::sending(Outgoing::Probe, due)),
+                StandbyTimer::Dispute { due } => Some(Step::silent(due)),
+            },
+            Phase::Probing(probing) => Some(next_of_probing(probing)),
+            Phase::Holding(holding) => next_of_holding(holding, self.family),
+            Phase::HandingOver(handing_over) => Some(Step::silent(handing_over.until)),
+            Phase::Conflict(conflict) if conflict.unanswered < CONFLICT_PROBES => {
+                Some(Step::sending(Outgoing::Search, conflict.due))
+            }
+            Phase::Conflict(conflict) => Some(Step::silent(conflict.due)),
+            Phase::Unused(_) | Phase::Released => None,
+        }
+    }
+
     /// Takes the step that [`Self::next`] describes, and returns its packet.
     pub fn step(&mut self, surroundings: Surroundings) -> Option<Outgoing> {
-        let ((_, outgoing), now) = (self.next()?, surroundings.now);
-        let sent = self.sent;
-        self.sent = sent.saturating_add(1);
-        match (self.state, outgoing) {
-            (State::Probing(cause), Some(_)) => self.due = Some(now + cause.probes().1),
-            (State::Probing(_), None) if self.role.is_new => self.enter(State::Unused, now, None),
-            (State::Probing(cause), None) => {
-                let is_sure = cause.takeover_label().is_some() || self.doubted_at.is_none();
-                self.hold(now, is_sure || self.owes_announcement == Some(true));
-            }
-            (State::Holding, Some(Outgoing::Search)) => return self.search(surroundings),
-            (State::Holding, _) => {
-                self.announce_after = now + ANNOUNCEMENT_SPACING;
-                self.due = (if self.is_ipv6 { NDP_PAUSES } else { ARP_PAUSES }).get(sent).map(|pause| now + *pause);
-                if self.due.is_none() {
-                    self.owes_announcement = None;
-                    self.resume_holding(now + surroundings.search_interval);
-                }
-            }
-            (State::Conflict(_), Some(_)) => self.due = Some(now + CONFLICT_INTERVALS.0),
-            (State::Conflict(_), None) if self.role.is_owner() => {
-                self.announce_after = self.announce_after.max(self.defend_after);
-                self.defend_after = self.announce_after.max(now) + DEFEND_INTERVAL;
-                self.start_as_owner(now, true);
-            }
-            (State::Standby, _) => {
-                self.due = None;
+        let now = surroundings.now;
+        let outgoing = self.next()?.outgoing;
+        match &mut self.phase {
+            Phase::Standby(standby) => {
+                standby.timer = StandbyTimer::Idle;
                 self.dispute(now);
             }
-            _ => self.stand_by_for_owner(now),
+            Phase::Probing(probing) if probing.probes_left > 0 => {
+                probing.probes_left -= 1;
+                probing.due = now + probing.purpose.probe_plan().wait;
+            }
+            Phase::Probing(probing) => {
+                let finished = probing.clone();
+                self.finish_probing(now, &finished);
+            }
+            Phase::Holding(holding) => match holding.announcements {
+                Announcements::Sending { sent, .. } => self.count_announcement(sent + 1, surroundings),
+                Announcements::Withheld { .. } | Announcements::Done { .. } => return self.search(surroundings),
+            },
+            Phase::HandingOver(_) => self.stand_by_for_owner(now),
+            Phase::Conflict(conflict) if conflict.unanswered < CONFLICT_PROBES => {
+                conflict.unanswered += 1;
+                conflict.due = now + CONFLICT_PROBE_INTERVAL;
+            }
+            Phase::Conflict(_) => self.finish_conflict(now),
+            Phase::Unused(_) | Phase::Released => {}
         }
         outgoing
     }
 
+    /// No host has answered the probes that this node has to yield to.
+    fn finish_probing(&mut self, now: Duration, probing: &Probing) {
+        if self.role.is_new {
+            self.phase = Phase::Unused(Unused { since: now });
+            return;
+        }
+        self.hold(now, NeighborCaches::MayBeStale);
+        if let Purpose::Takeover { reason, .. } = probing.purpose {
+            // The servers know nothing of this, and clients still send to the former holder.
+            self.doubted_at = Some(now);
+            self.announce(now);
+            if reason == Reason::PathFailed {
+                self.distrust.raise(now);
+            }
+        } else if self.doubted_at.is_none() || probing.has_found_rival {
+            self.announce(now);
+        }
+    }
+
+    /// The foreign machine has stopped answering.
+    fn finish_conflict(&mut self, now: Duration) {
+        if !self.role.is_owner() {
+            self.stand_by_for_owner(now);
+            return;
+        }
+        // A machine that claims the address but ignores probes comes back at once, and must not cause a storm.
+        self.announce_after = self.announce_after.max(self.defend_after);
+        self.defend_after = self.announce_after.max(now) + DEFEND_INTERVAL;
+        self.start_as_owner(now, Freshness::Fresh);
+    }
+
+    /// Schedules what follows now that `sent` announcements of a series are out.
+    fn count_announcement(&mut self, sent: usize, surroundings: Surroundings) {
+        let now = surroundings.now;
+        self.announce_after = now + ANNOUNCEMENT_SPACING;
+        let search_at = self.search_unless_settled(now + surroundings.search_interval);
+        let Phase::Holding(holding) = &mut self.phase else { return };
+        holding.announcements = match pause_after(sent, self.family) {
+            Some(pause) => Announcements::Sending { sent, due: now + pause },
+            None => Announcements::Done { search_at },
+        };
+    }
+
     /// The recurring step of a holder that is not the confirmed owner.
-    fn search(
-        &mut self,
-        Surroundings { now, fitness, is_connected, search_interval }: Surroundings,
-    ) -> Option<Outgoing> {
-        self.due = (!self.is_settled()).then_some(now + search_interval);
-        if self.term.generation < self.role.generation && now >= self.assigned_at + NEW_OWNER_PATIENCE {
+    fn search(&mut self, surroundings: Surroundings) -> Option<Outgoing> {
+        let Surroundings { now, fitness, is_connected, search_interval } = surroundings;
+        // Since this node took over, the servers have chosen another owner, which has not claimed the address.
+        let is_superseded = self.term.generation < self.role.generation;
+        if is_superseded && now >= self.assigned_at + NEW_OWNER_PATIENCE {
             if !is_connected || fitness != Fitness::Fit {
+                // The fault may be this node's, as the servers seem to think.
                 self.stand_by_for_owner(now);
                 return None;
             }
+            // Taking over from that owner too makes this node report its takeover again.
             self.term = self.role.term().next();
         }
-        let may_have_moved = !self.role.successors.is_empty() && now >= self.entered_at + DOUBT_PERIOD;
-        if self.owes_announcement == Some(false) && is_connected && may_have_moved {
-            self.announce(now);
+        let next_search = self.search_unless_settled(now + search_interval);
+        let Phase::Holding(holding) = &mut self.phase else { return None };
+        if let Announcements::Withheld { search_at } = &mut holding.announcements {
+            *search_at = now + search_interval;
+            // Without successors, no other node can have drawn the clients away.
+            let may_have_moved = !self.role.successors.is_empty();
+            if may_have_moved && is_connected && now >= holding.since + DOUBT_PERIOD {
+                self.announce(now);
+            }
+        } else {
+            holding.announcements = Announcements::Done { search_at: next_search };
         }
-        Some(Outgoing::Search).filter(|_| !self.is_settled())
+        // A confirmation may have arrived since this search was scheduled.
+        if self.is_settled() { None } else { Some(Outgoing::Search) }
+    }
+}
+
+fn next_of_probing(probing: &Probing) -> Step {
+    if probing.probes_left == 0 {
+        return Step::silent(probing.due);
+    }
+    match probing.purpose {
+        Purpose::FirstUse => Step::sending(Outgoing::FirstProbe, probing.due),
+        _ => Step::sending(Outgoing::Probe, probing.due),
+    }
+}
+
+fn next_of_holding(holding: &Holding, family: Family) -> Option<Step> {
+    let step = match holding.announcements {
+        Announcements::Withheld { search_at } => Step::sending(Outgoing::Search, search_at),
+        Announcements::Done { search_at } => Step::sending(Outgoing::Search, search_at?),
+        Announcements::Sending { sent: 0, due } if holding.caches == NeighborCaches::MayBeStale => {
+            Step::sending(Outgoing::Announcement, due)
+        }
+        Announcements::Sending { sent, due } => {
+            // Some devices accept an ARP announcement only in the form of a reply.
+            let is_reply = family == Family::V4 && sent == 1;
+            Step::sending(Outgoing::Repetition { is_reply }, due)
+        }
+    };
+    Some(step)
+}
+
+/// Returns the pause after `sent` announcements of a series, or `None` if the series is complete.
+fn pause_after(sent: usize, family: Family) -> Option<Duration> {
+    match (family, sent) {
+        // The reply repeats the first request, and does not count as one of the RFC's two announcements.
+        (Family::V4, 1) => Some(Duration::ZERO),
+        (Family::V4, 2) => Some(ARP_ANNOUNCE_INTERVAL),
+        (Family::V6, 1 | 2) => Some(ANNOUNCEMENT_SPACING),
+        _ => None,
     }
 }

@@ -2,7 +2,8 @@
 
 use super::*;
 use crate::announce::signature::NodeId;
-use crate::announce::takeover::Evidence;
+use crate::announce::takeover::{Claim, Evidence};
+use Freshness::{Fresh, MayBeStale};
 use Outgoing::{Announcement, FirstProbe, Probe, Repetition, Search};
 
 const FOREIGN: Mac = [2, 9, 9, 9, 9, 9];
@@ -29,7 +30,7 @@ fn foreign_claim() -> Claim {
 /// Returns what is sent up to `until`, with the time in milliseconds.
 fn run(ownership: &mut Ownership, until: u64) -> Vec<(u128, Outgoing)> {
     let mut sent = Vec::new();
-    while let Some((now, _)) = ownership.next().filter(|(due, _)| *due <= ms(until)) {
+    while let Some(Step { due: now, .. }) = ownership.next().filter(|step| step.due <= ms(until)) {
         let surroundings = Surroundings { now, fitness: Fitness::Fit, is_connected: true, search_interval: ms(1_000) };
         sent.extend(ownership.step(surroundings).map(|outgoing| (now.as_millis(), outgoing)));
     }
@@ -37,7 +38,7 @@ fn run(ownership: &mut Ownership, until: u64) -> Vec<(u128, Outgoing)> {
 }
 
 fn settled_owner() -> Ownership {
-    let mut ownership = Ownership::new(ms(0), role("n1"), false, true);
+    let mut ownership = Ownership::new(ms(0), role("n1"), Family::V4, Fresh);
     run(&mut ownership, 10_000);
     assert!(ownership.is_settled());
     ownership
@@ -45,18 +46,18 @@ fn settled_owner() -> Ownership {
 
 #[test]
 fn announcements_follow_rfc_5227_and_rfc_4861() {
-    let sent = |is_ipv6| run(&mut Ownership::new(ms(0), role("n1"), is_ipv6, true), 60_000);
+    let sent = |family| run(&mut Ownership::new(ms(0), role("n1"), family, Fresh), 60_000);
     let [request, reply] = [false, true].map(|is_reply| Repetition { is_reply });
-    assert_eq!(sent(false), [(0, Probe), (50, Announcement), (50, reply), (2_050, request)]);
-    assert_eq!(sent(true), [(0, Probe), (50, Announcement), (1_100, request), (2_150, request)]);
+    assert_eq!(sent(Family::V4), [(0, Probe), (50, Announcement), (50, reply), (2_050, request)]);
+    assert_eq!(sent(Family::V6), [(0, Probe), (50, Announcement), (1_100, request), (2_150, request)]);
 }
 
 #[test]
 fn new_address_is_probed_and_answered_only_after_the_servers_know() {
-    let mut ownership = Ownership::new(ms(0), Role { is_new: true, ..role("n1") }, false, true);
+    let mut ownership = Ownership::new(ms(0), Role { is_new: true, ..role("n1") }, Family::V4, Fresh);
     assert_eq!(run(&mut ownership, 3_000), [(0, FirstProbe), (333, FirstProbe), (666, FirstProbe)]);
     assert_eq!((ownership.observation(), ownership.signature(Fitness::Fit)), (Some(Observation::Unused), None));
-    ownership.assigned(ms(3_000), role("n1"), true);
+    ownership.assigned(ms(3_000), role("n1"), Fresh);
     assert!(ownership.is_settled() && ownership.observation().is_none());
     assert_eq!(run(&mut ownership, 60_000).len(), 3);
 }
@@ -70,7 +71,7 @@ fn foreign_machine_is_reported_if_it_keeps_answering_and_never_disturbed() {
         assert_eq!(ownership.signature(Fitness::Fit), None);
         assert_eq!(ownership.observation(), (now >= 12_500).then_some(Observation::InUse(FOREIGN)));
     }
-    ownership.assigned(ms(20_000), Role { has_conflict: true, ..role("n1") }, true);
+    ownership.assigned(ms(20_000), Role { has_conflict: true, ..role("n1") }, Fresh);
     assert_eq!(ownership.observation(), None);
     run(&mut ownership, 25_000);
     assert_eq!((ownership.state(), ownership.observation()), (State::Holding, Some(Observation::Unused)));
@@ -88,7 +89,7 @@ fn machine_that_claims_but_ignores_probes_is_contested_every_ten_seconds() {
 
 #[test]
 fn saved_view_answers_after_probing_and_announces_once_confirmed() {
-    let mut ownership = Ownership::new(ms(0), role("n1"), false, false);
+    let mut ownership = Ownership::new(ms(0), role("n1"), Family::V4, MayBeStale);
     assert_eq!(run(&mut ownership, 299), [(0, Probe), (100, Probe), (200, Probe)]);
     assert_eq!(ownership.signature(Fitness::Fit), None);
     assert_eq!(run(&mut ownership, 2_500), [(300, Search), (1_300, Search), (2_300, Search)]);
@@ -146,7 +147,7 @@ fn no_handover_without_owner_or_from_stale_view() {
 #[test]
 fn successor_that_cannot_serve_takes_over_only_without_servers() {
     let taken_over_at = |fitness, has_servers| {
-        let mut ownership = Ownership::new(ms(0), role("n2"), false, true);
+        let mut ownership = Ownership::new(ms(0), role("n2"), Family::V4, Fresh);
         ownership.claimed(ms(0), claim("n1", 5, 0));
         (100..30_000).step_by(100).find(|now| {
             let (now, host_heard_at) = (ms(*now), Some(ms(0)));
@@ -165,7 +166,7 @@ fn successor_that_cannot_serve_takes_over_only_without_servers() {
 
 #[test]
 fn test_of_an_earlier_holder_displaces_nobody() {
-    let mut ownership = Ownership::new(ms(0), role("n2"), false, true);
+    let mut ownership = Ownership::new(ms(0), role("n2"), Family::V4, Fresh);
     ownership.claimed(ms(5_000), claim("n3", 5, 1));
     ownership.path_failed(ms(5_100), ms(4_900), Fitness::Fit);
     ownership.path_failed(ms(5_200), ms(5_100), Fitness::Unfit);
