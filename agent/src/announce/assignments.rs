@@ -2,7 +2,7 @@
 
 use crate::plan::service::Protocol;
 use fairlead_proto::model::assignment;
-use fairlead_proto::v1::AddressAssignment;
+use fairlead_proto::v1::{AddressAssignment, ServiceItem};
 use fairlead_proto::view::{NamespacedName, NodeView, ServiceView, ViewChanges};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -13,10 +13,26 @@ pub type Ports = BTreeSet<(Protocol, u16)>;
 /// Every pool address of the cluster, whichever node owns it.
 #[derive(Debug, Default)]
 pub struct Assignments {
+    /// The pool addresses of the Services that have any.
     by_service: BTreeMap<NamespacedName, Vec<IpAddr>>,
-    by_address: BTreeMap<IpAddr, BTreeMap<NamespacedName, (AddressAssignment, Ports)>>,
+    /// The Services of each pool address. There are several if they share it, and never none.
+    by_address: BTreeMap<IpAddr, BTreeMap<NamespacedName, Usage>>,
     /// The external and load balancer addresses of the Services that have any besides their assignments.
     unassigned: BTreeMap<NamespacedName, Vec<IpAddr>>,
+}
+
+/// One Service's use of an address.
+#[derive(Debug, PartialEq)]
+struct Usage {
+    assignment: AddressAssignment,
+    ports: Ports,
+}
+
+/// An address with one of its Services.
+pub struct Assigned<'a> {
+    pub ip: IpAddr,
+    pub service: &'a NamespacedName,
+    pub assignment: &'a AddressAssignment,
 }
 
 /// What an update has changed.
@@ -28,24 +44,17 @@ pub struct Changes {
     pub ports: bool,
 }
 
+/// Queries.
 impl Assignments {
-    /// Reads the Services that `touched` names.
-    pub fn update(&mut self, view: &NodeView, touched: &ViewChanges) -> Changes {
-        let mut changes = Changes::default();
-        if touched.all {
-            let is_gone = |name: &&NamespacedName| !view.services.contains_key(*name);
-            let gone: Vec<NamespacedName> =
-                self.by_service.keys().chain(self.unassigned.keys()).filter(is_gone).cloned().collect();
-            gone.iter().for_each(|name| self.record(name, None, &mut changes));
-            view.services.iter().for_each(|(name, service)| self.record(name, Some(service), &mut changes));
-        }
-        touched.services.iter().for_each(|name| self.record(name, view.services.get(name), &mut changes));
-        changes
-    }
-
     /// Returns the assignment of `ip`. Services that share an address have equal ones.
     pub fn get(&self, ip: IpAddr) -> Option<&AddressAssignment> {
-        self.by_address.get(&ip)?.values().next().map(|(assignment, _)| assignment)
+        let first = self.by_address.get(&ip)?.values().next()?;
+        Some(&first.assignment)
+    }
+
+    /// Returns whether the cluster has no pool address.
+    pub fn is_empty(&self) -> bool {
+        self.by_address.is_empty()
     }
 
     /// Returns whether a Service has an address from a pool.
@@ -54,69 +63,135 @@ impl Assignments {
     }
 
     /// Returns each address once for each of its Services.
-    pub fn iter(&self) -> impl Iterator<Item = (IpAddr, &NamespacedName, &AddressAssignment)> {
-        let addresses = self.by_address.iter();
-        addresses.flat_map(|(ip, services)| services.iter().map(|(name, (assignment, _))| (*ip, name, assignment)))
+    pub fn iter(&self) -> impl Iterator<Item = Assigned<'_>> {
+        self.by_address.iter().flat_map(|(ip, services)| {
+            services.iter().map(|(service, usage)| Assigned { ip: *ip, service, assignment: &usage.assignment })
+        })
     }
 
     /// Returns every address with the ports of all its Services, except those that may belong to another machine.
-    pub fn ports(&self) -> impl Iterator<Item = (IpAddr, Ports)> {
-        let addresses = self.by_address.iter().filter(|(ip, _)| self.get(**ip).is_some_and(|known| !known.probing));
-        addresses.map(|(ip, services)| (*ip, services.values().flat_map(|(_, ports)| ports).copied().collect()))
+    pub fn ports(&self) -> BTreeMap<IpAddr, Ports> {
+        let mut ports = BTreeMap::new();
+        for (ip, services) in &self.by_address {
+            if self.get(*ip).is_some_and(|assignment| !assignment.probing) {
+                let of_all_services = services.values().flat_map(|usage| &usage.ports);
+                ports.insert(*ip, of_all_services.copied().collect());
+            }
+        }
+        ports
     }
 
-    /// Returns the external and load balancer addresses that users have set themselves.
+    /// Returns the external and load balancer addresses that users have set themselves, and that no pool has assigned.
     pub fn user_addresses(&self) -> impl Iterator<Item = IpAddr> {
-        self.unassigned.values().flatten().copied().filter(|ip| !self.by_address.contains_key(ip))
+        let addresses = self.unassigned.values().flatten().copied();
+        addresses.filter(|ip| !self.by_address.contains_key(ip))
+    }
+}
+
+/// Updates.
+impl Assignments {
+    /// Reads the Services that `touched` names.
+    pub fn update(&mut self, view: &NodeView, touched: &ViewChanges) -> Changes {
+        let mut changes = Changes::default();
+        if touched.all {
+            // Such a change does not name the Services that were deleted.
+            let known = self.by_service.keys().chain(self.unassigned.keys());
+            let gone: Vec<NamespacedName> = known.filter(|name| !view.services.contains_key(*name)).cloned().collect();
+            for name in &gone {
+                self.record(name, None, &mut changes);
+            }
+            for (name, service) in &view.services {
+                self.record(name, Some(service), &mut changes);
+            }
+        }
+        for name in &touched.services {
+            self.record(name, view.services.get(name), &mut changes);
+        }
+        changes
     }
 
+    /// Replaces what is known about a Service. `service` is `None` if it was deleted.
     fn record(&mut self, name: &NamespacedName, service: Option<&ServiceView>, changes: &mut Changes) {
+        // A deleted Service is the same as one without addresses.
         let item = service.map(ServiceView::item).unwrap_or_default();
-        let ports = item.ports.iter();
-        let ports =
-            ports.filter_map(|port| Protocol::from_kubernetes(&port.protocol).zip(u16::try_from(port.port).ok()));
-        let mut addresses = Vec::new();
+        let mut assigned = Vec::new();
         for assignment in assignment::from_item(&item) {
-            let Some(ip) = assignment.ip.parse().ok().filter(is_unicast) else { continue };
-            addresses.push(ip);
-            let (services, new) = (self.by_address.entry(ip).or_default(), (assignment, ports.clone().collect()));
-            let old = services.get(name);
-            if old != Some(&new) {
-                changes.ports |= old.is_none_or(|(old, old_ports)| *old_ports != new.1 || old.probing != new.0.probing);
-                changes.addresses.insert(ip);
-                services.insert(name.clone(), new);
+            let Some(ip) = parse_unicast(&assignment.ip) else { continue };
+            assigned.push(ip);
+            self.set_usage(ip, name, Usage { assignment, ports: ports_of(&item) }, changes);
+        }
+        let assigned_before = self.by_service.remove(name).unwrap_or_default();
+        for ip in assigned_before {
+            if !assigned.contains(&ip) {
+                self.remove_usage(ip, name, changes);
             }
         }
-        for ip in self.by_service.remove(name).into_iter().flatten().filter(|ip| !addresses.contains(ip)) {
-            let Some(services) = self.by_address.get_mut(&ip) else { continue };
-            services.remove(name);
-            if services.is_empty() {
-                self.by_address.remove(&ip);
-            }
-            changes.ports = true;
-            changes.addresses.insert(ip);
-        }
-        let external = item.external_ips.iter().chain(&item.load_balancer_ips).filter_map(|ip| ip.parse().ok());
-        let unassigned: Vec<IpAddr> = external.filter(|ip| is_unicast(ip) && !addresses.contains(ip)).collect();
+
+        let external = item.external_ips.iter().chain(&item.load_balancer_ips);
+        let external = external.filter_map(|text| parse_unicast(text));
+        let unassigned: Vec<IpAddr> = external.filter(|ip| !assigned.contains(ip)).collect();
         if unassigned.is_empty() {
             self.unassigned.remove(name);
         } else {
             self.unassigned.insert(name.clone(), unassigned);
         }
-        if !addresses.is_empty() {
-            self.by_service.insert(name.clone(), addresses);
+        if !assigned.is_empty() {
+            self.by_service.insert(name.clone(), assigned);
         }
+    }
+
+    fn set_usage(&mut self, ip: IpAddr, name: &NamespacedName, new: Usage, changes: &mut Changes) {
+        let services = self.by_address.entry(ip).or_default();
+        let old = services.get(name);
+        // Most changes of a Service concern only its endpoints.
+        if old == Some(&new) {
+            return;
+        }
+        // `probing` decides whether the address has any ports.
+        let has_same_ports =
+            old.is_some_and(|old| old.ports == new.ports && old.assignment.probing == new.assignment.probing);
+        if !has_same_ports {
+            changes.ports = true;
+        }
+        changes.addresses.insert(ip);
+        services.insert(name.clone(), new);
+    }
+
+    fn remove_usage(&mut self, ip: IpAddr, name: &NamespacedName, changes: &mut Changes) {
+        let Some(services) = self.by_address.get_mut(&ip) else { return };
+        services.remove(name);
+        if services.is_empty() {
+            self.by_address.remove(&ip);
+        }
+        changes.ports = true;
+        changes.addresses.insert(ip);
     }
 }
 
-fn is_unicast(ip: &IpAddr) -> bool {
-    !ip.is_unspecified() && !ip.is_loopback() && !ip.is_multicast()
+/// Returns the ports of a Service. The servers admit no invalid ones, so skipping those needs no log message.
+fn ports_of(item: &ServiceItem) -> Ports {
+    let mut ports = Ports::new();
+    for port in &item.ports {
+        if let Some(protocol) = Protocol::from_kubernetes(&port.protocol)
+            && let Ok(number) = u16::try_from(port.port)
+        {
+            ports.insert((protocol, number));
+        }
+    }
+    ports
+}
+
+/// Parses an address that a host can answer for. Anything else is skipped, because no client can ask for it.
+fn parse_unicast(text: &str) -> Option<IpAddr> {
+    let ip: IpAddr = text.parse().ok()?;
+    let is_unicast = !ip.is_unspecified() && !ip.is_loopback() && !ip.is_multicast();
+    is_unicast.then_some(ip)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fairlead_proto::v1::{ServiceItem, ServicePort};
+    use fairlead_proto::v1::ServicePort;
     use fairlead_proto::view::EndpointList;
 
     const IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 200));

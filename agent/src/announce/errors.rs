@@ -14,9 +14,10 @@ pub struct ErrorLog {
 }
 
 impl ErrorLog {
-    /// Creates a log. `operation` is the metric's label.
+    /// Creates a log. `operation` is the metric's label, and `message` is logged with an error.
     pub fn new(operation: &'static str, message: &'static str) -> Self {
         let counter = metrics::counter!("fairlead_agent_address_errors_total", "operation" => operation);
+        // This makes the counter appear before the first failure.
         counter.increment(0);
         Self { message, counter, logged_at: None }
     }
@@ -24,11 +25,17 @@ impl ErrorLog {
     /// Records a result, and returns whether it is a success.
     pub fn record(&mut self, result: Result<(), impl Display>) -> bool {
         let Err(error) = result else { return true };
+        self.record_failure(error);
+        false
+    }
+
+    /// Counts a failure, and logs it unless another was logged recently.
+    pub fn record_failure(&mut self, error: impl Display) {
         self.counter.increment(1);
-        if self.logged_at.is_none_or(|at| at.elapsed() >= LOG_INTERVAL) {
+        let was_just_logged = self.logged_at.is_some_and(|at| at.elapsed() < LOG_INTERVAL);
+        if !was_just_logged {
             self.logged_at = Some(Instant::now());
             tracing::warn!(%error, "{}", self.message);
         }
-        false
     }
 }

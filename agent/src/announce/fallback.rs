@@ -9,13 +9,21 @@ use crate::announce::interfaces::Interfaces;
 use crate::announce::responder::StandIn;
 use crate::host::StrictArp;
 use crate::view::shared::SharedView;
-use std::net::IpAddr;
+use std::collections::BTreeSet;
 use std::path::Path;
+
+/// Whether the host needs the strict ARP settings.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Need {
+    /// Installing the tables has not been tried yet.
+    Unknown,
+    Unneeded,
+    Needed,
+}
 
 /// The strict ARP settings of this host.
 pub struct Fallback {
-    /// Whether the settings are needed; `None` until that is known.
-    pub is_needed: Option<bool>,
+    pub need: Need,
     settings: StrictArp,
     errors: ErrorLog,
 }
@@ -24,21 +32,45 @@ impl Fallback {
     /// Reads which settings an earlier run has changed.
     pub fn load(state_dir: &Path) -> Self {
         let errors = ErrorLog::new("filter", "cannot change the ARP settings for LoadBalancer addresses");
-        Self { is_needed: None, settings: StrictArp::load(state_dir), errors }
+        Self { need: Need::Unknown, settings: StrictArp::load(state_dir), errors }
     }
 
     /// Applies or restores the settings, and returns what the agent has to answer as a result.
     pub fn apply(&mut self, interfaces: &Interfaces, assignments: &Assignments, shared: &SharedView) -> StandIn {
-        let Some(is_needed) = self.is_needed else { return StandIn::default() };
-        let links = || interfaces.with_ipv4().filter(|_| is_needed);
-        self.errors.record(self.settings.apply(&links().map(|(_, link)| link.name.clone()).collect()));
-        let Some(facts) = is_needed.then(|| shared.facts()).flatten() else { return StandIn::default() };
-        // The data plane adds no local route for these either.
-        let has_local_route = |ip: &IpAddr| !facts.node_ips.contains(ip) && !facts.host.other_hosts.contains(ip);
-        let silenced = links().filter(|(_, link)| self.settings.has_silenced(&link.name));
-        StandIn {
-            addresses: assignments.user_addresses().filter(IpAddr::is_ipv4).filter(has_local_route).collect(),
-            interfaces: silenced.filter_map(|(index, link)| Some((index, link.mac?))).collect(),
+        match self.need {
+            // What an earlier run has set may still be needed.
+            Need::Unknown => StandIn::default(),
+            Need::Unneeded => {
+                // Silencing no interface restores the settings of all.
+                self.errors.record(self.settings.apply(&BTreeSet::new()));
+                StandIn::default()
+            }
+            Need::Needed => {
+                let names = interfaces.with_ipv4().map(|(_, link)| link.name.clone()).collect();
+                self.errors.record(self.settings.apply(&names));
+                self.stand_in(interfaces, assignments, shared)
+            }
         }
+    }
+
+    /// Returns what the kernel would answer without the settings.
+    fn stand_in(&self, interfaces: &Interfaces, assignments: &Assignments, shared: &SharedView) -> StandIn {
+        let mut stand_in = StandIn::default();
+        let Some(facts) = shared.facts() else { return stand_in };
+        for ip in assignments.user_addresses() {
+            // The data plane adds no local route for a host's own address, so the kernel would not answer either.
+            let belongs_to_a_host = facts.node_ips.contains(&ip) || facts.host.other_hosts.contains(&ip);
+            if ip.is_ipv4() && !belongs_to_a_host {
+                stand_in.addresses.insert(ip);
+            }
+        }
+        for (index, link) in interfaces.with_ipv4() {
+            if self.settings.has_silenced(&link.name)
+                && let Some(mac) = link.mac
+            {
+                stand_in.interfaces.insert(index, mac);
+            }
+        }
+        stand_in
     }
 }

@@ -1,10 +1,10 @@
 //! Decides which LoadBalancer Services this node cannot serve, so that their addresses go elsewhere. Pure.
 
-use crate::announce::assignments::Assignments;
+use crate::announce::assignments::{Assigned, Assignments};
 use crate::announce::interfaces::Interfaces;
-use crate::announce::standby::SegmentId;
+use crate::announce::segment::SegmentId;
 use fairlead_proto::model::host::affects;
-use fairlead_proto::v1::{HostCondition, HostConditionState, HostReport};
+use fairlead_proto::v1::{AddressAssignment, HostCondition, HostConditionState, HostReport};
 use fairlead_proto::view::NamespacedName;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -21,38 +21,68 @@ pub struct Faults {
     pub conditions: Vec<HostCondition>,
     /// The Services whose endpoints on this node are all failing.
     pub failing_locally: BTreeSet<NamespacedName>,
+    /// The segments on which no neighbor responds.
     pub isolated: BTreeSet<SegmentId>,
+}
+
+/// What this node cannot serve.
+#[derive(Default)]
+pub struct Unserved {
+    /// The Services, for the servers.
+    pub services: BTreeSet<String>,
+    /// The addresses for which this node tells its successors, in its signature, that it is unfit.
+    pub addresses: BTreeSet<IpAddr>,
 }
 
 /// Returns the conditions of a report for [`Faults::conditions`].
 pub fn failing_conditions(report: &HostReport) -> Vec<HostCondition> {
-    let is_relevant = |name: &str| BLOCKING.contains(&name) || name == PATH;
-    let failing = report.conditions.iter().filter(|condition| condition.state() == HostConditionState::Failing);
-    failing.filter(|condition| is_relevant(&condition.r#type)).cloned().collect()
+    let mut failing = Vec::new();
+    for condition in &report.conditions {
+        let name = condition.r#type.as_str();
+        let concerns_addresses = BLOCKING.contains(&name) || name == PATH;
+        if concerns_addresses && condition.state() == HostConditionState::Failing {
+            failing.push(condition.clone());
+        }
+    }
+    failing
 }
 
 impl Faults {
-    /// Returns the Services that this node cannot serve, and their addresses.
-    pub fn unserved(&self, assignments: &Assignments, interfaces: &Interfaces) -> (BTreeSet<String>, BTreeSet<IpAddr>) {
-        let (mut services, mut addresses) = (BTreeSet::new(), BTreeSet::new());
+    /// Returns what these faults keep this node from serving, whichever node owns it.
+    pub fn unserved(&self, assignments: &Assignments, interfaces: &Interfaces) -> Unserved {
+        let mut unserved = Unserved::default();
+        // A healthy node need not visit every address of the cluster.
         if *self == Self::default() {
-            return (services, addresses);
+            return unserved;
         }
-        for (ip, service, assignment) in assignments.iter() {
+        for Assigned { ip, service, assignment } in assignments.iter() {
             let name = service.to_string();
-            let is_blocked = |condition: &HostCondition| {
-                (assignment.routed || condition.r#type != PATH) && affects(condition, &name)
-            };
-            let attachments =
-                if assignment.routed { Vec::new() } else { interfaces.select(ip, &assignment.interfaces) };
-            let is_isolated = !attachments.is_empty()
-                && attachments.iter().all(|attached| self.isolated.contains(&(attached.index, ip.is_ipv6())));
-            if is_isolated || self.failing_locally.contains(service) || self.conditions.iter().any(is_blocked) {
-                services.insert(name);
-                // Isolation ends as soon as a neighbor is heard, and so before anybody could be told.
-                addresses.extend(Some(ip).filter(|_| !is_isolated));
+            if self.isolates(ip, assignment, interfaces) {
+                // Successors are not told: isolation ends as soon as a neighbor is heard, and so before any could be.
+                unserved.services.insert(name);
+            } else if self.failing_locally.contains(service) || self.blocks(&name, assignment) {
+                unserved.services.insert(name);
+                unserved.addresses.insert(ip);
             }
         }
-        (services, addresses)
+        unserved
+    }
+
+    /// Returns whether no neighbor responds on any interface of a Layer2 address.
+    fn isolates(&self, ip: IpAddr, assignment: &AddressAssignment, interfaces: &Interfaces) -> bool {
+        if assignment.routed {
+            return false;
+        }
+        let attachments = interfaces.select(ip, &assignment.interfaces);
+        let mut segments = attachments.iter().map(|attachment| SegmentId::new(attachment.index, ip));
+        !attachments.is_empty() && segments.all(|segment| self.isolated.contains(&segment))
+    }
+
+    /// Returns whether a failing condition keeps this node from serving a Service at an address.
+    fn blocks(&self, service: &str, assignment: &AddressAssignment) -> bool {
+        self.conditions.iter().any(|condition| {
+            let applies = assignment.routed || condition.r#type != PATH;
+            applies && affects(condition, service)
+        })
     }
 }

@@ -12,6 +12,7 @@ pub(crate) struct WatchedAddress {
     pub(crate) address: IpAddr,
     /// The node that answers for it.
     pub(crate) holder: String,
+    /// The holder's Ethernet address, to which the probes are sent.
     pub(crate) holder_mac: Mac,
     /// Index of the interface on which this node hears the holder.
     pub(crate) interface: u32,
@@ -23,6 +24,7 @@ pub(crate) struct WatchedAddress {
 #[derive(Clone, Debug)]
 pub(crate) struct AddressTest {
     pub(crate) address: IpAddr,
+    /// The node that the probes were sent to.
     pub(crate) holder: String,
     /// If not, connections keep failing although this node reaches endpoints that would serve them.
     pub(crate) has_passed: bool,
@@ -32,7 +34,10 @@ pub(crate) struct AddressTest {
 
 /// The announcer's connections to the path probes.
 pub(crate) struct AddressChannels {
+    /// The host's interfaces, as the announcer sees them.
     pub(crate) interfaces: watch::Receiver<Interfaces>,
+    /// The addresses to test.
     pub(crate) watched: watch::Receiver<Vec<WatchedAddress>>,
+    /// Takes the results.
     pub(crate) tests: mpsc::Sender<AddressTest>,
 }

@@ -3,9 +3,10 @@
 use crate::announce::interfaces::{Interfaces, Link};
 use crate::announce::ownership::{Observation, Ownership};
 use crate::announce::packet::{self, Mac};
-use crate::announce::responder::Responder;
+use crate::announce::responder::{Observed, Responder};
+use crate::announce::role::Freshness;
 use crate::announce::signature::{Fitness, NodeId};
-use crate::announce::standby::Hosts;
+use crate::announce::standby::{self, Hosts};
 use fairlead_proto::v1::AddressAssignment;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -169,7 +170,9 @@ impl Lan {
         if self.running.contains(&node) {
             let mut responder = self.new_responder(node);
             let view = std::mem::take(&mut self.nodes[node].view);
-            view.iter().for_each(|(ip, assignment)| responder.assign(self.now, *ip, Some(assignment), false));
+            for (ip, assignment) in &view {
+                responder.assign(self.now, *ip, Some(assignment), Freshness::MayBeStale);
+            }
             self.nodes[node] = Node { responder: Some(responder), view, ..Node::default() };
             self.run_agent(node);
         }
@@ -181,7 +184,8 @@ impl Lan {
         let link = Link { mac: Some(mac(node)), has_carrier: true, addresses, gateways, ..Link::default() };
         let mut responder = Responder::new(name(node), Interfaces::new(&[(1, link)].into()), 40);
         let others = (1..self.nodes.len()).filter(|other| *other != node);
-        let nodes = others.map(|other| (NodeId::new(&name(other)), (name(other), vec![self.address(other)])));
+        let describe = |other| standby::Node { name: name(other), addresses: vec![self.address(other)] };
+        let nodes = others.map(|other| (NodeId::new(&name(other)), describe(other)));
         responder.set_hosts(Hosts { nodes: nodes.collect(), servers: Vec::new() });
         responder.wake(self.now, false);
         responder
@@ -302,7 +306,7 @@ impl Lan {
     fn sync(&mut self, number: usize, is_connected: bool) {
         let (now, node) = (self.now, &mut self.nodes[number]);
         let responder = node.responder.as_mut().unwrap();
-        let is_fresh = !responder.wake(now, false);
+        let freshness = if responder.wake(now, false) { Freshness::MayBeStale } else { Freshness::Fresh };
         responder.set_unserved(self.assignments.keys().copied().filter(|_| self.faults[number].is_unfit).collect());
         if std::mem::replace(&mut node.is_connected, is_connected) != is_connected {
             responder.modify_all(|ownership| ownership.disconnected(now));
@@ -311,13 +315,13 @@ impl Lan {
             return;
         }
         for (ip, assignment) in self.assignments.iter().filter(|(ip, new)| node.view.get(ip) != Some(new)) {
-            responder.assign(now, *ip, Some(assignment), is_fresh);
+            responder.assign(now, *ip, Some(assignment), freshness);
         }
         node.view.clone_from(&self.assignments);
         if responder.ownerships().any(Ownership::needs_confirmation) {
             responder.modify_all(|ownership| ownership.confirmed(now, now));
         }
-        for (ip, generation, observation) in Vec::from_iter(responder.observations(now)) {
+        for Observed { ip, generation, observation } in Vec::from_iter(responder.observations(now)) {
             assert_eq!(observation, Observation::TakenOver, "n{number} took a node for a foreign machine");
             if self.assignments[&ip].generation == generation {
                 self.move_address(ip, number);

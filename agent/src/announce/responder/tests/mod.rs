@@ -6,6 +6,7 @@ mod random_faults;
 use super::*;
 use crate::announce::interfaces::Link;
 use crate::announce::interfaces::tests::{interfaces, link};
+use crate::announce::packet;
 use lan::{Faults, GATEWAY, Lan, ms};
 
 const IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 200));
@@ -15,7 +16,8 @@ const CLIENT: Mac = [2, 9, 9, 9, 9, 9];
 fn owner() -> Responder {
     let links = [link("eth0", "", &["192.0.2.1/24"]), link("other", "", &["10.0.0.1/24"])];
     let mut responder = Responder::new("n1".into(), interfaces(&links), 40);
-    responder.assign(ms(0), IP, Some(&AddressAssignment { nodes: vec!["n1".into()], ..Default::default() }), true);
+    let assignment = AddressAssignment { nodes: vec!["n1".into()], ..Default::default() };
+    responder.assign(ms(0), IP, Some(&assignment), Freshness::Fresh);
     for now in [0, 50, 100].map(ms) {
         let own_frames = responder.poll(now).frames.into_iter().map(|frame| (1, frame.bytes));
         assert!(responder.receive(now, &Vec::from_iter(own_frames)).is_empty());
@@ -71,9 +73,9 @@ fn replies_are_limited_per_second() {
 #[test]
 fn released_address_leaves_nothing_behind() {
     let mut responder = owner();
-    responder.assign(ms(100), IP, None, true);
+    responder.assign(ms(100), IP, None, Freshness::Fresh);
     responder.poll(ms(100));
-    assert_eq!((responder.next_due(), responder.attachments().count()), (None, 0));
+    assert_eq!((responder.next_due(), responder.attachments().len()), (None, 0));
 }
 
 #[test]

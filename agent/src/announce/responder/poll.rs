@@ -1,0 +1,168 @@
+//! What the responder sends as time passes.
+
+use super::Responder;
+use crate::announce::interfaces::Attachment;
+use crate::announce::ownership::{Outgoing, Surroundings};
+use crate::announce::packet::{self, Frame};
+use crate::announce::segment::Probe;
+use crate::announce::standby::{Check, Suspect, Work};
+use crate::plan::Family;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::time::Duration;
+
+/// Minimum interval between an unconfirmed holder's searches for another. Two holders that can hear each other again
+/// find out within this time.
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval is at least this much per address, which limits searches to 20 per second, half the default pace.
+const SEARCH_INTERVAL_PER_ADDRESS: Duration = Duration::from_millis(50);
+/// While there is anything to answer or watch, a longer time between two calls means that the process did not run.
+/// The probes of neighbors wake it at least three times as often.
+const STALL: Duration = Duration::from_millis(1_500);
+
+/// The packets to send.
+#[derive(Debug, Default)]
+pub struct Output {
+    pub frames: Vec<Frame>,
+    /// The neighbors that get an echo request.
+    pub echoes: Vec<IpAddr>,
+}
+
+impl Responder {
+    /// Must be called first whenever the process wakes. If it has not run for a while, or the host `was_suspended`, it
+    /// stops answering until it has probed again, and returns `true`.
+    pub fn wake(&mut self, now: Duration, was_suspended: bool) -> bool {
+        // Without neighbors to probe, nothing wakes the process and long gaps are normal.
+        let was_stalled = self.standby.due().is_some() && now > self.last_run + STALL;
+        self.last_run = now;
+        let was_interrupted = was_stalled || was_suspended;
+        if was_interrupted {
+            self.modify_all(|ownership| ownership.interrupted(now));
+            self.standby.forget();
+        }
+        was_interrupted
+    }
+
+    /// Returns when [`Self::poll`] has work next.
+    pub fn next_due(&self) -> Option<Duration> {
+        let waiting = Family::ALL.into_iter().filter(|family| self.addresses.first_queued(*family).is_some());
+        let paced = waiting.map(|family| self.pacers.ready_at(family)).min();
+        [self.addresses.next_due(), self.standby.due(), paced].into_iter().flatten().min()
+    }
+
+    /// Returns the packets that are due. Pass the echo replies that have arrived first.
+    pub fn poll(&mut self, now: Duration) -> Output {
+        self.refresh(now);
+        let mut output = Output::default();
+
+        // These probes do not wait for the pacer, because a delay would look like silence. `standby` limits their rate.
+        let tick = self.standby.tick(now);
+        for probe in tick.probes {
+            output.echoes.push(probe.address);
+            output.frames.extend(self.resolve_neighbor(now, probe));
+        }
+        for check in tick.checks {
+            output.frames.extend(self.check_holder(now, check));
+        }
+        for Suspect { address: ip, evidence } in tick.suspects {
+            let fitness = self.fitness(ip, now);
+            self.addresses.modify(ip, |address| address.ownership.observe(now, &evidence, fitness));
+        }
+
+        while let Some(ip) = self.addresses.next_step(now, |family| self.pacers.ready_at(family) <= now) {
+            self.step(now, ip, &mut output.frames);
+        }
+        // The steps may have changed what there is to watch.
+        self.refresh(now);
+        output
+    }
+
+    /// Returns the ARP request or neighbor solicitation of a probe, if it has one.
+    fn resolve_neighbor(&mut self, now: Duration, probe: Probe) -> Option<Frame> {
+        if !probe.resolves {
+            return None;
+        }
+        let mac = self.interfaces.mac(probe.interface)?;
+        let source = self.interfaces.source_for(probe.interface, probe.address)?;
+        let bytes = packet::request(mac, source, probe.address);
+        self.pacers.for_address(probe.address).count(now);
+        Some(Frame { interface: probe.interface, kind: "probe", bytes })
+    }
+
+    /// Returns the frame that asks a holder for one of its addresses, unless the interface has no carrier.
+    fn check_holder(&mut self, now: Duration, check: Check) -> Option<Frame> {
+        let mac = self.interfaces.mac(check.interface)?;
+        let link_local = self.interfaces.link_local(check.interface);
+        let mut bytes = packet::probe(mac, link_local, check.address);
+        if let Some(holder) = check.destination {
+            bytes = packet::unicast(bytes, holder);
+        }
+        self.pacers.for_address(check.address).count(now);
+        Some(Frame { interface: check.interface, kind: "probe", bytes })
+    }
+
+    /// Takes the step of `ip` that is due, and adds its frame for each of the address's interfaces.
+    fn step(&mut self, now: Duration, ip: IpAddr, frames: &mut Vec<Frame>) {
+        let fitness = self.fitness(ip, now);
+        let is_connected = self.is_connected(ip, now);
+        let surroundings = Surroundings { now, fitness, is_connected, search_interval: self.search_interval() };
+        let outgoing = self.addresses.modify(ip, |address| address.ownership.step(surroundings));
+        let Some(outgoing) = outgoing.flatten() else { return };
+        let Some(address) = self.addresses.get(ip) else { return };
+
+        // Switches limit each port, so one frame on every interface counts once.
+        self.pacers.for_address(ip).spend(now);
+        let signature = address.ownership.signature(fitness);
+        for attachment in &address.attachments {
+            let mut frame = self.encode(outgoing, ip, attachment);
+            if let Some(signature) = signature {
+                frame.bytes = packet::signed(frame.bytes, signature);
+            }
+            frames.push(frame);
+        }
+    }
+
+    fn search_interval(&self) -> Duration {
+        let addresses = u32::try_from(self.addresses.len()).unwrap_or(u32::MAX);
+        SEARCH_INTERVAL.max(SEARCH_INTERVAL_PER_ADDRESS * addresses)
+    }
+
+    fn encode(&self, outgoing: Outgoing, ip: IpAddr, attachment: &Attachment) -> Frame {
+        let Attachment { index: interface, mac, .. } = *attachment;
+        let announcement = |bytes| Frame { interface, kind: "announcement", bytes };
+        let probe = |bytes| Frame { interface, kind: "probe", bytes };
+        match outgoing {
+            Outgoing::Announcement => announcement(packet::announcement(mac, ip, false)),
+            Outgoing::Repetition { is_reply } => announcement(packet::announcement(mac, ip, is_reply)),
+            Outgoing::FirstProbe => probe(packet::first_probe(mac, ip)),
+            Outgoing::Probe | Outgoing::Search => probe(packet::probe(mac, self.interfaces.link_local(interface), ip)),
+        }
+    }
+
+    /// Derives the work of `standby` from the addresses, if they or the isolated segments have changed.
+    fn refresh(&mut self, now: Duration) {
+        let mut isolated = BTreeSet::new();
+        for (id, segment) in self.standby.segments() {
+            if segment.is_isolated(now) {
+                isolated.insert(id);
+            }
+        }
+        let have_addresses_changed = self.addresses.take_changed();
+        if !self.is_outdated && !have_addresses_changed && isolated == self.isolated {
+            return;
+        }
+
+        let mut work = Work::default();
+        for (ip, address) in self.addresses.iter() {
+            if let Some(holder) = address.watched_holder() {
+                work.watched.insert(ip, holder);
+            } else {
+                work.held.extend(address.segments(ip));
+            }
+        }
+        self.standby.set_work(now, work, &self.interfaces);
+        self.isolated = isolated;
+        self.is_outdated = false;
+        self.has_changed = true;
+    }
+}
