@@ -23,6 +23,7 @@ pub mod host_monitor;
 pub mod kernel;
 pub mod metrics;
 pub mod outlier;
+mod packet;
 mod path;
 mod pod_network;
 pub mod probe;

@@ -1,11 +1,18 @@
 //! What a node adds to its ARP and NDP frames, so that other nodes can tell it from a foreign machine and settle who
 //! answers without a server. Pure.
 //!
-//! A signature is not authenticated, like the frame that carries it.
+//! A signature is not authenticated, like the frame that carries it. Nodes of different versions read each other's
+//! signatures, so the encoding and the hash of names must not change.
 
-/// Size of an encoded signature, which is the padding that an ARP frame has anyway.
-pub const LENGTH: usize = 18;
+use crate::packet::neighbor::EXTENSION_BYTES;
+use crate::packet::reader::Reader;
+
+/// Tells a signature from the padding of a foreign machine's frame.
 const MAGIC: [u8; 3] = *b"FL1";
+
+// The parameters of the 32-bit FNV hash.
+const FNV_OFFSET_BASIS: u32 = 0x811c_9dc5;
+const FNV_PRIME: u32 = 0x0100_0193;
 
 /// A hash of a node's name.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
@@ -14,14 +21,19 @@ pub struct NodeId(u32);
 impl NodeId {
     /// Hashes a name with FNV-1a.
     pub fn new(name: &str) -> Self {
-        Self(name.bytes().fold(0x811c_9dc5, |hash, byte| (hash ^ u32::from(byte)).wrapping_mul(0x0100_0193)))
+        let mut hash = FNV_OFFSET_BASIS;
+        for byte in name.bytes() {
+            hash ^= u32::from(byte);
+            hash = hash.wrapping_mul(FNV_PRIME);
+        }
+        Self(hash)
     }
 }
 
 /// Orders the claims to an address. The higher term wins.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Term {
-    /// The generation of the assignment that the claim rests on.
+    /// The generation of the assignment that the claim rests on. It is compared first.
     pub generation: u64,
     /// The number of takeovers since then.
     pub takeovers: u16,
@@ -48,6 +60,27 @@ pub enum Fitness {
     HandingOver,
 }
 
+impl Fitness {
+    fn encode(self) -> u8 {
+        match self {
+            Self::Fit => 0,
+            Self::NoGateway => 1,
+            Self::Unfit => 2,
+            Self::HandingOver => 3,
+        }
+    }
+
+    /// A value that this version does not know counts as [`Self::Fit`].
+    fn decode(value: u8) -> Self {
+        match value {
+            1 => Self::NoGateway,
+            2 => Self::Unfit,
+            3 => Self::HandingOver,
+            _ => Self::Fit,
+        }
+    }
+}
+
 /// A node's claim to an address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Signature {
@@ -57,23 +90,45 @@ pub struct Signature {
 }
 
 impl Signature {
+    /// Returns the encoding, which fills a frame's room for an extension exactly.
     pub fn encode(self) -> Vec<u8> {
-        let Term { generation, takeovers } = self.term;
-        let (node, fitness) = (self.node.0.to_be_bytes(), [self.fitness as u8]);
-        [&MAGIC[..], &fitness, &node, &generation.to_be_bytes(), &takeovers.to_be_bytes()].concat()
+        let mut bytes = Vec::with_capacity(EXTENSION_BYTES);
+        bytes.extend(MAGIC);
+        bytes.push(self.fitness.encode());
+        bytes.extend(self.node.0.to_be_bytes());
+        bytes.extend(self.term.generation.to_be_bytes());
+        bytes.extend(self.term.takeovers.to_be_bytes());
+        bytes
     }
 
     /// Decodes the signature at the start of `bytes`, if there is one.
     pub fn decode(bytes: &[u8]) -> Option<Self> {
-        let (fitness, bytes) = bytes.strip_prefix(&MAGIC)?.split_first()?;
-        let (node, bytes) = bytes.split_first_chunk()?;
-        let (generation, bytes) = bytes.split_first_chunk()?;
-        let takeovers = u16::from_be_bytes(*bytes.first_chunk()?);
-        let known = [Fitness::NoGateway, Fitness::Unfit, Fitness::HandingOver];
-        Some(Self {
-            node: NodeId(u32::from_be_bytes(*node)),
-            term: Term { generation: u64::from_be_bytes(*generation), takeovers },
-            fitness: known.into_iter().find(|known| *known as u8 == *fitness).unwrap_or_default(),
-        })
+        let mut reader = Reader::new(bytes);
+        if reader.array()? != MAGIC {
+            return None;
+        }
+        let fitness = Fitness::decode(reader.u8()?);
+        let node = NodeId(reader.u32()?);
+        let generation = reader.u64()?;
+        let takeovers = reader.u16()?;
+        Some(Self { node, term: Term { generation, takeovers }, fitness })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn encoding_is_that_of_released_versions() {
+        let all = [Fitness::Fit, Fitness::NoGateway, Fitness::Unfit, Fitness::HandingOver];
+        for (value, fitness) in (0..).zip(all) {
+            let signature = Signature { node: NodeId::new("a"), term: Term { generation: 7, takeovers: 2 }, fitness };
+            let bytes: [u8; EXTENSION_BYTES] =
+                [b'F', b'L', b'1', value, 0xe4, 0x0c, 0x29, 0x2c, 0, 0, 0, 0, 0, 0, 0, 7, 0, 2];
+            assert_eq!(signature.encode(), bytes);
+            assert_eq!(Signature::decode(&bytes), Some(signature));
+            assert_eq!(Signature::decode(&bytes[..EXTENSION_BYTES - 1]), None);
+        }
     }
 }

@@ -1,18 +1,19 @@
-//! The packet sockets that carry ARP and NDP, in the calling thread's network namespace.
+//! The packet sockets that carry ARP and NDP, in the calling thread's network namespace, and the frames that they get.
 //!
-//! A packet socket sees frames before the IP layer, so neither the routes nor the IP firewall matter. It also gets the
-//! unicast solicitations with which neighbors refresh their cache, which the kernel would forward. One socket per family
-//! serves all interfaces.
+//! A packet socket also gets the unicast solicitations with which neighbors refresh their cache, which the kernel would
+//! forward. One socket per family serves all interfaces.
 
-use crate::announce::packet::{self, ADVERTISEMENT, ETHERTYPE_ARP, ETHERTYPE_IPV6, Frame, ICMPV6, SOLICITATION};
-use nix::ifaddrs::getifaddrs;
-use nix::sys::socket::{LinkAddr, MsgFlags, recvfrom, sendto, setsockopt, sockopt};
-use socket2::{Domain, Protocol, SockFilter, SockRef, Socket, Type};
+use crate::announce::packet::Frame;
+use crate::packet::bpf::{self, Filter, Verdict};
+use crate::packet::ethernet::{self, ETHERTYPE_ARP, ETHERTYPE_IPV6};
+use crate::packet::socket::{self, Egress, PacketSocket, Recipient};
+use crate::packet::{arp, ip, ndp};
+use socket2::{Domain, Socket, Type};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
-use std::os::fd::AsRawFd as _;
-use tokio::io::Interest;
+
+pub use crate::packet::socket::check_permission;
 
 /// Size of the socket buffers. They hold one announcement for each of several thousand addresses.
 const BUFFER_BYTES: usize = 4 * 1024 * 1024;
@@ -20,70 +21,84 @@ const BUFFER_BYTES: usize = 4 * 1024 * 1024;
 const MAX_LISTED: usize = 64;
 /// Memberships per socket. `net.core.optmem_max` allows a few hundred on older kernels.
 const MAX_GROUPS: usize = 128;
-/// `PACKET_OTHERHOST`. This and higher packet types are not addressed to this host.
-const OTHER_HOST: u8 = 3;
-
-// Classic BPF instructions (linux/filter.h).
-const LOAD_WORD: u16 = 0x20;
-const LOAD_BYTE: u16 = 0x30;
-const JUMP_IF_EQUAL: u16 = 0x15;
-const JUMP_IF_ABOVE: u16 = 0x25;
-const JUMP_IF_AT_LEAST: u16 = 0x35;
-const DROP: SockFilter = SockFilter::new(0x06, 0, 0, 0);
-const DELIVER: SockFilter = SockFilter::new(0x06, 0, 0, u32::MAX);
-
-/// Tokio registers an arbitrary descriptor only with `unsafe`. Its UDP type serves any datagram socket.
-type PacketSocket = tokio::net::UdpSocket;
-/// An interface's index and a multicast group.
-type Membership = (u32, Ipv6Addr);
+/// Where the last four bytes of an IPv6 address begin. A filter compares only those, which it can load at once.
+const SUFFIX_OFFSET: usize = 12;
 
 /// The sockets. A family's socket is open only while the family has an address.
 #[derive(Default)]
 pub struct Sockets {
     arp: Option<PacketSocket>,
     ndp: Option<PacketSocket>,
-    /// The socket addresses that select an interface, by index. Only `getifaddrs` can make one without `unsafe`.
-    destinations: BTreeMap<u32, LinkAddr>,
-    /// Sockets that only hold memberships, so that network cards and snooping switches pass solicitations on.
-    members: Vec<(Socket, BTreeSet<Membership>)>,
+    /// The interfaces that have an address, by index.
+    egresses: BTreeMap<u32, Egress>,
+    members: Vec<Member>,
 }
 
-/// Checks that this process may open packet sockets.
-pub fn check_permission() -> io::Result<()> {
-    Socket::new(Domain::PACKET, Type::RAW, None).map(drop)
+/// A socket that only holds memberships, so that network cards and snooping switches pass solicitations on.
+struct Member {
+    socket: Socket,
+    joined: BTreeSet<Membership>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Membership {
+    interface: u32,
+    group: Ipv6Addr,
 }
 
 impl Sockets {
     /// Listens for exactly these addresses, each given with the index of an interface.
     pub fn listen(&mut self, attachments: &[(IpAddr, u32)]) -> io::Result<()> {
-        let (mut v4, mut v6, mut groups) = (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
-        for (ip, interface) in attachments {
-            match ip {
-                IpAddr::V4(ip) => drop(v4.insert(ip.to_bits())),
-                IpAddr::V6(ip) => {
-                    let [.., a, b, c, d] = ip.octets();
-                    v6.insert(u32::from_be_bytes([a, b, c, d]));
-                    groups.insert((*interface, packet::solicited_node(*ip)));
+        let mut interfaces = BTreeSet::new();
+        let mut v4_addresses = BTreeSet::new();
+        let mut v6_suffixes = BTreeSet::new();
+        let mut memberships = BTreeSet::new();
+        for &(address, interface) in attachments {
+            interfaces.insert(interface);
+            match address {
+                IpAddr::V4(address) => {
+                    v4_addresses.insert(address.to_bits());
+                }
+                IpAddr::V6(address) => {
+                    let [.., a, b, c, d] = address.octets();
+                    v6_suffixes.insert(u32::from_be_bytes([a, b, c, d]));
+                    memberships.insert(Membership { interface, group: ndp::solicited_node(address) });
                 }
             }
         }
-        let arp = set_filter(&mut self.arp, ETHERTYPE_ARP, (!v4.is_empty()).then(|| arp_filter(&v4)));
-        let ndp = set_filter(&mut self.ndp, ETHERTYPE_IPV6, (!v6.is_empty()).then(|| ndp_filter(&v6)));
-        let interfaces: BTreeSet<u32> = attachments.iter().map(|(_, interface)| *interface).collect();
-        if !interfaces.iter().eq(self.destinations.keys()) {
-            let links = getifaddrs()?.filter_map(|entry| entry.address?.as_link_addr().copied());
-            let indexed = links.filter_map(|link| Some((u32::try_from(link.ifindex()).ok()?, link)));
-            self.destinations = indexed.filter(|(index, _)| interfaces.contains(index)).collect();
+
+        // A failure in one family must not stop the other, so these errors are returned last.
+        let arp = if v4_addresses.is_empty() {
+            close(&mut self.arp);
+            Ok(())
+        } else {
+            open_or_update(&mut self.arp, ETHERTYPE_ARP, &arp_filter(&v4_addresses))
+        };
+        let ndp = if v6_suffixes.is_empty() {
+            close(&mut self.ndp);
+            Ok(())
+        } else {
+            open_or_update(&mut self.ndp, ETHERTYPE_IPV6, &ndp_filter(&v6_suffixes))
+        };
+
+        if !interfaces.iter().eq(self.egresses.keys()) {
+            self.egresses = socket::read_egresses()?;
+            self.egresses.retain(|index, _| interfaces.contains(index));
         }
-        arp.and(ndp).and(self.set_memberships(groups))
+        let joined = self.set_memberships(memberships);
+        arp.and(ndp).and(joined)
     }
 
     /// Sends a frame without waiting.
     pub fn send(&self, frame: &Frame) -> io::Result<()> {
-        let socket = self.arp.as_ref().or(self.ndp.as_ref()).ok_or(io::ErrorKind::NotConnected)?;
-        let destination = self.destinations.get(&frame.interface).ok_or(io::ErrorKind::NotFound)?;
-        sendto(socket.as_raw_fd(), &frame.bytes, destination, MsgFlags::empty())?;
-        Ok(())
+        // Either socket can send frames of both families.
+        let Some(socket) = self.arp.as_ref().or(self.ndp.as_ref()) else {
+            return Err(io::ErrorKind::NotConnected.into());
+        };
+        let Some(egress) = self.egresses.get(&frame.interface) else {
+            return Err(io::ErrorKind::NotFound.into());
+        };
+        socket.send(egress, &frame.bytes)
     }
 
     /// Waits for a frame, and returns the index of its interface with it. Cancel safe.
@@ -94,104 +109,115 @@ impl Sockets {
         }
     }
 
-    fn set_memberships(&mut self, mut missing: BTreeSet<Membership>) -> io::Result<()> {
-        for (socket, joined) in &mut self.members {
+    /// Joins and leaves groups until exactly `wanted` remain. Tries every group, and returns the first error.
+    fn set_memberships(&mut self, wanted: BTreeSet<Membership>) -> io::Result<()> {
+        let mut missing = wanted;
+        for Member { socket, joined } in &mut self.members {
             joined.retain(|membership| {
                 let is_wanted = missing.remove(membership);
                 if !is_wanted {
                     // This fails only if the membership is gone already.
-                    let _ = socket.leave_multicast_v6(&membership.1, membership.0);
+                    let _ = socket.leave_multicast_v6(&membership.group, membership.interface);
                 }
                 is_wanted
             });
         }
-        self.members.retain(|(_, joined)| !joined.is_empty());
-        missing.into_iter().map(|membership| self.join(membership)).fold(Ok(()), Result::and)
+        self.members.retain(|member| !member.joined.is_empty());
+
+        let mut result = Ok(());
+        for membership in missing {
+            let joined = self.join(membership);
+            result = result.and(joined);
+        }
+        result
     }
 
-    fn join(&mut self, (interface, group): Membership) -> io::Result<()> {
-        if self.members.iter().all(|(_, joined)| joined.len() >= MAX_GROUPS) {
-            self.members.push((Socket::new(Domain::IPV6, Type::DGRAM, None)?, BTreeSet::new()));
-        }
-        if let Some((socket, joined)) = self.members.iter_mut().find(|(_, joined)| joined.len() < MAX_GROUPS) {
-            socket.join_multicast_v6(&group, interface)?;
-            joined.insert((interface, group));
-        }
+    fn join(&mut self, membership: Membership) -> io::Result<()> {
+        let with_room = self.members.iter().position(|member| member.joined.len() < MAX_GROUPS);
+        let member = match with_room {
+            Some(index) => &mut self.members[index],
+            None => {
+                let socket = Socket::new(Domain::IPV6, Type::DGRAM, None)?;
+                self.members.push_mut(Member { socket, joined: BTreeSet::new() })
+            }
+        };
+        member.socket.join_multicast_v6(&membership.group, membership.interface)?;
+        member.joined.insert(membership);
         Ok(())
     }
 }
 
-/// Opens the socket if necessary and replaces its filter, or closes it if there is no filter.
-fn set_filter(slot: &mut Option<PacketSocket>, ethertype: u16, filter: Option<Vec<SockFilter>>) -> io::Result<()> {
-    match (filter, slot.as_ref()) {
-        (None, _) => {
-            // Closing a packet socket waits for an RCU grace period.
-            if let Some(socket) = slot.take() {
-                tokio::task::spawn_blocking(move || drop(socket));
-            }
-        }
-        (Some(filter), Some(socket)) => SockRef::from(socket).attach_filter(&filter)?,
-        (Some(filter), None) => {
-            let socket = Socket::new(Domain::PACKET, Type::RAW, Some(Protocol::from(i32::from(ethertype.to_be()))))?;
-            socket.attach_filter(&filter)?;
-            socket.set_nonblocking(true)?;
-            // The default sizes are enough for a hundred addresses.
-            let _ = setsockopt(&socket, sockopt::SndBufForce, &BUFFER_BYTES);
-            let _ = setsockopt(&socket, sockopt::RcvBufForce, &BUFFER_BYTES);
-            *slot = Some(PacketSocket::from_std(socket.into())?);
-        }
+/// Gives the socket in `slot` this filter, and opens it if necessary.
+fn open_or_update(slot: &mut Option<PacketSocket>, ethertype: u16, filter: &Filter) -> io::Result<()> {
+    if let Some(socket) = slot {
+        return socket.set_filter(filter);
     }
+    let socket = PacketSocket::open(ethertype, filter)?;
+    // If these fail, the default sizes are enough for a hundred addresses.
+    let _ = socket.force_send_buffer(BUFFER_BYTES);
+    let _ = socket.force_receive_buffer(BUFFER_BYTES);
+    *slot = Some(socket);
     Ok(())
 }
 
+fn close(slot: &mut Option<PacketSocket>) {
+    if let Some(socket) = slot.take() {
+        socket.close();
+    }
+}
+
+/// Waits for a frame that is meant for this host. Without a socket, it waits for ever.
 async fn receive_from(socket: Option<&PacketSocket>) -> io::Result<(u32, Vec<u8>)> {
-    let Some(socket) = socket else { return std::future::pending().await };
-    let read = || -> io::Result<Option<(u32, Vec<u8>)>> {
-        let mut buffer = [0; 1514];
-        let (length, from) = recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer)?;
-        let from = from.filter(|from| from.pkttype() < OTHER_HOST);
-        Ok(from.and_then(|from| Some((u32::try_from(from.ifindex()).ok()?, buffer.get(..length)?.to_vec()))))
+    let Some(socket) = socket else {
+        return std::future::pending().await;
     };
+    let mut buffer = [0; ethernet::MAX_FRAME_BYTES];
     loop {
-        if let Some(received) = socket.async_io(Interest::READABLE, read).await? {
-            return Ok(received);
+        let arrival = socket.receive(&mut buffer).await?;
+        if arrival.recipient != Recipient::OtherHost {
+            return Ok((arrival.interface, buffer[..arrival.length].to_vec()));
         }
     }
 }
 
 /// Delivers replies, and requests whose sender or target is one of `addresses`.
-fn arp_filter(addresses: &BTreeSet<u32>) -> Vec<SockFilter> {
-    let replies = [SockFilter::new(LOAD_BYTE, 0, 0, 21), SockFilter::new(JUMP_IF_EQUAL, 0, 1, 2), DELIVER];
-    let requests = [28, 38].into_iter().flat_map(|offset| deliver_if_among(offset, addresses));
-    replies.into_iter().chain(requests).chain([DROP]).collect()
+fn arp_filter(addresses: &BTreeSet<u32>) -> Filter {
+    // Any reply may answer a probe of another node or of the gateway.
+    let mut filter = bpf::Builder::new()
+        .skip(ethernet::HEADER_BYTES)
+        .load_u8(arp::OPERATION_OFFSET)
+        .if_equal(arp::REPLY, Verdict::Deliver);
+    // A request claims the address of its sender, and asks for that of its target.
+    for offset in [arp::SENDER_IP_OFFSET, arp::TARGET_IP_OFFSET] {
+        filter = deliver_if_among(filter.load_u32(offset), addresses);
+    }
+    filter.otherwise(Verdict::Drop)
 }
 
 /// Delivers advertisements, and solicitations whose target ends in one of `suffixes`.
-fn ndp_filter(suffixes: &BTreeSet<u32>) -> Vec<SockFilter> {
-    let mut filter = vec![
-        SockFilter::new(LOAD_BYTE, 0, 0, 20),
-        SockFilter::new(JUMP_IF_EQUAL, 0, 4, ICMPV6.into()),
-        SockFilter::new(LOAD_BYTE, 0, 0, 54),
-        SockFilter::new(JUMP_IF_EQUAL, 3, 0, SOLICITATION.into()),
-        SockFilter::new(JUMP_IF_EQUAL, 0, 1, ADVERTISEMENT.into()),
-        DELIVER,
-        DROP,
-    ];
-    filter.extend(deliver_if_among(74, suffixes));
-    filter.push(DROP);
-    filter
+fn ndp_filter(suffixes: &BTreeSet<u32>) -> Filter {
+    let filter = bpf::Builder::new()
+        .skip(ethernet::HEADER_BYTES)
+        .load_u8(ip::V6_PROTOCOL_OFFSET)
+        .unless_equal(ip::ICMPV6, Verdict::Drop)
+        .skip(ip::V6_HEADER_BYTES)
+        .load_u8(ndp::TYPE_OFFSET)
+        .if_equal(ndp::ADVERTISEMENT, Verdict::Deliver)
+        .unless_equal(ndp::SOLICITATION, Verdict::Drop)
+        .load_u32(ndp::TARGET_OFFSET + SUFFIX_OFFSET);
+    deliver_if_among(filter, suffixes).otherwise(Verdict::Drop)
 }
 
-/// Delivers a frame that has one of `values` at `offset`, and otherwise continues after these instructions.
-fn deliver_if_among(offset: u32, values: &BTreeSet<u32>) -> Vec<SockFilter> {
-    let mut filter = vec![SockFilter::new(LOAD_WORD, 0, 0, offset)];
-    match values.first().zip(values.last()) {
-        Some((low, high)) if values.len() > MAX_LISTED => filter.extend([
-            SockFilter::new(JUMP_IF_AT_LEAST, 0, 2, *low),
-            SockFilter::new(JUMP_IF_ABOVE, 1, 0, *high),
-            DELIVER,
-        ]),
-        _ => filter.extend(values.iter().flat_map(|value| [SockFilter::new(JUMP_IF_EQUAL, 0, 1, *value), DELIVER])),
+/// Delivers a frame if the loaded field is one of `values`. Of many values, those in between are delivered too.
+fn deliver_if_among(mut filter: bpf::Builder, values: &BTreeSet<u32>) -> bpf::Builder {
+    if values.len() > MAX_LISTED
+        && let Some(lowest) = values.first()
+        && let Some(highest) = values.last()
+    {
+        return filter.if_between(*lowest, *highest, Verdict::Deliver);
+    }
+    for value in values {
+        filter = filter.if_equal(*value, Verdict::Deliver);
     }
     filter
 }
@@ -199,15 +225,8 @@ fn deliver_if_among(offset: u32, values: &BTreeSet<u32>) -> Vec<SockFilter> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    /// Runs a filter in the kernel, on a Unix socket, which needs no privileges.
-    fn passes(filter: &[SockFilter], frame: &[u8]) -> bool {
-        let (sender, receiver) = std::os::unix::net::UnixDatagram::pair().unwrap();
-        SockRef::from(&receiver).attach_filter(filter).unwrap();
-        receiver.set_nonblocking(true).unwrap();
-        sender.send(frame).unwrap();
-        receiver.recv(&mut [0; 128]).is_ok()
-    }
+    use crate::announce::packet;
+    use crate::packet::fixtures::passes;
 
     #[test]
     fn filters_pass_every_reply_and_only_requests_about_listed_addresses() {

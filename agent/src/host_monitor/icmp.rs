@@ -4,35 +4,59 @@
 //! runtime, so no packet wakes the agent, and a socket filter keeps other programs' ICMP out of their buffers.
 
 use super::ring::Echo;
-use socket2::{Domain, Protocol, SockFilter, Socket, Type};
+use crate::packet::bpf::{self, Filter, Verdict};
+use crate::packet::reader::Reader;
+use crate::packet::{checksum, ip};
+use crate::plan::Family;
+use socket2::{Domain, Protocol, Socket, Type};
 use std::io;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, UdpSocket};
 
 /// Identifies the probes in a packet capture.
 const PAYLOAD: &[u8; 8] = b"fairlead";
 /// Maximum number of packets that one call reads from a socket.
 const MAX_PACKETS_PER_READ: usize = 256;
+/// Enough for the headers and [`PAYLOAD`]. The padding of a larger reply is cut off.
+const BUFFER_BYTES: usize = 128;
 
-/// The message types of an echo request and an echo reply.
-const fn echo_types(is_ipv4: bool) -> (u8, u8) {
-    if is_ipv4 { (8, 0) } else { (128, 129) }
+// Offsets in an echo message.
+const TYPE_OFFSET: usize = 0;
+const CHECKSUM_OFFSET: usize = 2;
+const IDENTIFIER_OFFSET: usize = 4;
+
+const fn request_type(family: Family) -> u8 {
+    match family {
+        Family::V4 => 8,
+        Family::V6 => 128,
+    }
+}
+
+const fn reply_type(family: Family) -> u8 {
+    match family {
+        Family::V4 => 0,
+        Family::V6 => 129,
+    }
 }
 
 /// The sockets of one sender of echo requests. Each is opened when it is first needed.
+///
+/// They are raw sockets. `UdpSocket` only lends them its safe `send_to` and `recv_from`.
 pub struct EchoSockets {
+    /// Replies repeat it, which tells them from those to other senders on this host.
     identifier: u16,
-    /// IPv6, then IPv4. `UdpSocket` only lends its safe `send_to` and `recv_from` to the raw sockets.
-    sockets: [Option<UdpSocket>; 2],
+    v4: Option<UdpSocket>,
+    v6: Option<UdpSocket>,
 }
 
 impl EchoSockets {
     pub fn new() -> Self {
-        Self { identifier: rand::random(), sockets: [None, None] }
+        Self { identifier: rand::random(), v4: None, v6: None }
     }
 
     /// Fails if this process may not open raw sockets.
     pub fn check_permission() -> io::Result<()> {
-        open(true, 0).map(drop)
+        open(Family::V4, 0)?;
+        Ok(())
     }
 
     /// Sends an echo request without blocking.
@@ -46,80 +70,109 @@ impl EchoSockets {
         if echo.address.is_unspecified() || echo.address.is_multicast() {
             return Err(io::ErrorKind::InvalidInput.into());
         }
-        let is_ipv4 = echo.address.is_ipv4();
-        let socket = match &mut self.sockets[usize::from(is_ipv4)] {
-            Some(socket) => socket,
-            closed => closed.insert(open(is_ipv4, self.identifier)?),
-        };
-        let mut packet = request(is_ipv4, self.identifier, echo.sequence);
-        packet.resize(packet.len().max(bytes.saturating_sub(if is_ipv4 { 20 } else { 40 })), 0);
-        socket.send_to(&packet, (echo.address, 0)).map(drop)
+        let family = Family::from_ip(echo.address);
+        let mut message = request(family, self.identifier, echo.sequence);
+        let padded_bytes = bytes.saturating_sub(ip::header_bytes(echo.address));
+        if message.len() < padded_bytes {
+            // Zeros do not change the checksum.
+            message.resize(padded_bytes, 0);
+        }
+        self.socket(family)?.send_to(&message, (echo.address, 0))?;
+        Ok(())
     }
 
     /// Returns the echo replies that have arrived, without blocking. ICMP errors are not replies.
     pub fn receive(&self) -> Vec<Echo> {
-        let (mut replies, mut buffer) = (Vec::new(), [0; 128]);
-        for socket in self.sockets.iter().flatten() {
+        let mut replies = Vec::new();
+        let mut buffer = [0; BUFFER_BYTES];
+        for socket in [&self.v6, &self.v4].into_iter().flatten() {
             for _ in 0..MAX_PACKETS_PER_READ {
-                let Ok((length, source)): io::Result<(usize, SocketAddr)> = socket.recv_from(&mut buffer) else {
+                // The usual error is that the socket is empty. After any other, the next call reads what is left.
+                let Ok((length, source)) = socket.recv_from(&mut buffer) else {
                     break;
                 };
-                replies.extend(parse_reply(source.ip(), &buffer[..length], self.identifier));
+                if let Some(reply) = parse_reply(source.ip(), &buffer[..length], self.identifier) {
+                    replies.push(reply);
+                }
             }
         }
         replies
     }
+
+    /// Returns the socket of `family`, and opens it if necessary.
+    fn socket(&mut self, family: Family) -> io::Result<&UdpSocket> {
+        let slot = match family {
+            Family::V4 => &mut self.v4,
+            Family::V6 => &mut self.v6,
+        };
+        match slot {
+            Some(socket) => Ok(socket),
+            None => Ok(slot.insert(open(family, self.identifier)?)),
+        }
+    }
 }
 
-fn open(is_ipv4: bool, identifier: u16) -> io::Result<UdpSocket> {
-    let (domain, protocol) = if is_ipv4 { (Domain::IPV4, Protocol::ICMPV4) } else { (Domain::IPV6, Protocol::ICMPV6) };
-    let socket = Socket::new(domain, Type::RAW.nonblocking(), Some(protocol))?;
-    socket.attach_filter(&reply_filter(is_ipv4, identifier))?;
+fn open(family: Family, identifier: u16) -> io::Result<UdpSocket> {
+    let raw = Type::RAW.nonblocking();
+    let socket = match family {
+        Family::V4 => Socket::new(Domain::IPV4, raw, Some(Protocol::ICMPV4))?,
+        Family::V6 => Socket::new(Domain::IPV6, raw, Some(Protocol::ICMPV6))?,
+    };
+    socket.attach_filter(&reply_filter(family, identifier))?;
     Ok(socket.into())
 }
 
-/// Returns a classic BPF program that passes only echo replies with `identifier`.
-fn reply_filter(is_ipv4: bool, identifier: u16) -> [SockFilter; 7] {
-    // Opcodes from linux/bpf_common.h.
-    const LOAD_X_CONSTANT: u16 = 0x01;
-    const LOAD_X_IPV4_HEADER_LENGTH: u16 = 0xb1;
-    const LOAD_BYTE_AFTER_X: u16 = 0x50;
-    const LOAD_HALF_WORD_AFTER_X: u16 = 0x48;
-    const JUMP_IF_EQUAL: u16 = 0x15;
-    const RETURN: u16 = 0x06;
-    [
-        // Only an IPv4 socket sees the IP header.
-        SockFilter::new(if is_ipv4 { LOAD_X_IPV4_HEADER_LENGTH } else { LOAD_X_CONSTANT }, 0, 0, 0),
-        SockFilter::new(LOAD_BYTE_AFTER_X, 0, 0, 0),
-        SockFilter::new(JUMP_IF_EQUAL, 0, 3, echo_types(is_ipv4).1.into()),
-        SockFilter::new(LOAD_HALF_WORD_AFTER_X, 0, 0, 4),
-        SockFilter::new(JUMP_IF_EQUAL, 0, 1, identifier.into()),
-        SockFilter::new(RETURN, 0, 0, u32::MAX),
-        SockFilter::new(RETURN, 0, 0, 0),
-    ]
+/// Delivers only the echo replies with `identifier`.
+fn reply_filter(family: Family, identifier: u16) -> Filter {
+    // Only an IPv4 socket sees the IP header.
+    let at_message = match family {
+        Family::V4 => bpf::Builder::new().skip_ipv4_header(),
+        Family::V6 => bpf::Builder::new(),
+    };
+    at_message
+        .load_u8(TYPE_OFFSET)
+        .unless_equal(reply_type(family), Verdict::Drop)
+        .load_u16(IDENTIFIER_OFFSET)
+        .unless_equal(identifier, Verdict::Drop)
+        .otherwise(Verdict::Deliver)
 }
 
-fn request(is_ipv4: bool, identifier: u16, sequence: u16) -> Vec<u8> {
-    let header = [echo_types(is_ipv4).0, 0, 0, 0];
-    let mut packet = [&header[..], &identifier.to_be_bytes(), &sequence.to_be_bytes(), PAYLOAD].concat();
+fn request(family: Family, identifier: u16, sequence: u16) -> Vec<u8> {
+    // The type, the code, and two bytes for the checksum.
+    let mut message = vec![request_type(family), 0, 0, 0];
+    message.extend(identifier.to_be_bytes());
+    message.extend(sequence.to_be_bytes());
+    message.extend(PAYLOAD);
     // The kernel computes the checksum of ICMPv6, which covers the addresses.
-    if is_ipv4 {
-        let add = |sum: u16, word: &[u8]| {
-            let (sum, carry) = sum.overflowing_add(u16::from_be_bytes([word[0], word[1]]));
-            sum + u16::from(carry)
-        };
-        let checksum = !packet.chunks_exact(2).fold(0, add);
-        packet[2..4].copy_from_slice(&checksum.to_be_bytes());
+    if family == Family::V4 {
+        let sum = checksum::of(&message);
+        checksum::store(&mut message, CHECKSUM_OFFSET, sum);
     }
-    packet
+    message
 }
 
+/// Parses what a socket has received from `address`. Returns `None` unless it answers a [`request`] with `identifier`.
 fn parse_reply(address: IpAddr, packet: &[u8], identifier: u16) -> Option<Echo> {
-    let header_length = if address.is_ipv4() { usize::from(packet.first()? & 0x0f) * 4 } else { 0 };
-    let (header, payload) = packet.get(header_length..)?.split_first_chunk::<8>()?;
-    let is_ours = header[0] == echo_types(address.is_ipv4()).1 && header[4..6] == identifier.to_be_bytes();
-    (is_ours && payload.strip_prefix(PAYLOAD).is_some_and(|padding| padding.iter().all(|byte| *byte == 0)))
-        .then(|| Echo { address, sequence: u16::from_be_bytes([header[6], header[7]]) })
+    let family = Family::from_ip(address);
+    let message = match family {
+        Family::V4 => ip::V4Packet::parse(packet)?.payload,
+        Family::V6 => packet,
+    };
+    let mut reader = Reader::new(message);
+    let message_type = reader.u8()?;
+    let _code = reader.u8()?;
+    let _checksum = reader.u16()?;
+    let echoed_identifier = reader.u16()?;
+    let sequence = reader.u16()?;
+    if message_type != reply_type(family) || echoed_identifier != identifier {
+        return None;
+    }
+    // Another program may have chosen the same identifier, but hardly the same data.
+    let padding = reader.rest().strip_prefix(PAYLOAD)?;
+    if padding.iter().any(|byte| *byte != 0) {
+        return None;
+    }
+    Some(Echo { address, sequence })
 }
 
 #[cfg(test)]
@@ -134,9 +187,9 @@ mod tests {
         ) {
             let mut packet = vec![0x40 | words; if address.is_ipv4() { usize::from(words) * 4 } else { 0 }];
             let start = packet.len();
-            packet.extend(request(address.is_ipv4(), identifier, sequence));
+            packet.extend(request(Family::from_ip(address), identifier, sequence));
             prop_assert_eq!(parse_reply(address, &packet, identifier), None);
-            packet[start] = echo_types(address.is_ipv4()).1;
+            packet[start] = reply_type(Family::from_ip(address));
             prop_assert_eq!(parse_reply(address, &packet, identifier), Some(Echo { address, sequence }));
             prop_assert_eq!(parse_reply(address, &packet, !identifier), None);
             for length in 0..packet.len() {
@@ -146,7 +199,7 @@ mod tests {
 
         #[test]
         fn ipv4_checksum_is_valid(identifier: u16, sequence: u16) {
-            let packet = request(true, identifier, sequence);
+            let packet = request(Family::V4, identifier, sequence);
             let sum: u32 = packet.chunks(2).map(|word| u32::from(word[0]) * 256 + u32::from(word[1])).sum();
             prop_assert_eq!(sum % 0xffff, 0);
         }

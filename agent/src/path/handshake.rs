@@ -8,7 +8,7 @@ use super::segment::{self, Flow, Layout, Reply};
 use super::target::Segment;
 use super::verdict::{Failure, Tally};
 use super::wire::{BURST_MASK, Received, Subscription, Topic, Wire};
-use crate::announce::packet::Mac;
+use crate::packet::Mac;
 use nix::errno::Errno;
 use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
@@ -104,7 +104,7 @@ pub(super) struct Frames {
 
 impl Frames {
     pub fn open(wire: &Rc<Wire>, segment: &Segment, next_hop: Mac, sequence: u32) -> io::Result<Self> {
-        let subscription = wire.subscribe(Topic::Replies(segment.address, sequence), segment.interface)?;
+        let subscription = wire.subscribe(Topic::Replies { address: segment.address, sequence }, segment.interface)?;
         Ok(Self { subscription, own: segment.own, next_hop })
     }
 }

@@ -4,7 +4,7 @@
 
 use super::target::Segment;
 use super::wire::{Received, Topic, Wire};
-use crate::announce::packet::{self, Mac};
+use crate::packet::{self, Mac};
 use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, Shared};
 use std::cell::{Cell, RefCell};
@@ -98,10 +98,11 @@ fn lifetime(lookup: &Lookup) -> Duration {
 }
 
 async fn ask(wire: Rc<Wire>, segment: Segment) -> io::Result<Answer> {
-    let mut subscription = wire.subscribe(Topic::Neighbors(segment.address, segment.interface), segment.interface)?;
+    let topic = Topic::Neighbors { address: segment.address, interface: segment.interface };
+    let mut subscription = wire.subscribe(topic, segment.interface)?;
     let started = Instant::now();
     for wait in WAITS {
-        subscription.send(&packet::probe(segment.own, segment.link_local, segment.address))?;
+        subscription.send(&packet::neighbor::probe(segment.own, segment.link_local, segment.address))?;
         let Ok(Received::Neighbor(first)) = tokio::time::timeout(wait, subscription.receive()).await else { continue };
         let deadline = Instant::now() + SECOND_ANSWER_WAIT;
         while !segment.may_have_several

@@ -1,34 +1,16 @@
 //! Encodes the TCP segments of probes, parses their replies, and builds the kernel filters that select those. Pure.
 
-use crate::announce::packet::{ETHERTYPE_IPV6, Mac};
-use socket2::SockFilter;
+use crate::packet::Mac;
+use crate::packet::bpf::{self, Filter, Verdict};
+use crate::packet::ethernet::{self, ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame};
+use crate::packet::ip::{self, TCP};
+use crate::packet::tcp::{self, ACK, RST, SYN};
 use std::net::{IpAddr, SocketAddr};
 
-pub(super) const ETHERTYPE_IPV4: u16 = 0x0800;
-const TCP: u8 = 6;
-const SYN: u8 = 0x02;
-const RST: u8 = 0x04;
-const ACK: u8 = 0x10;
+/// Linux's default, so that a probe gets as far as a client's packet.
 const HOP_LIMIT: u8 = 64;
-const DONT_FRAGMENT: u8 = 0x40;
-/// A maximum segment size of 1,220. Some firewalls drop a SYN without this option.
-const MSS_OPTION: [u8; 4] = [2, 4, 0x04, 0xc4];
-const ETHERNET_BYTES: u32 = 14;
-const IPV6_BYTES: u32 = 40;
-/// Without the checksum. Not every driver pads a shorter frame.
-const MIN_FRAME_BYTES: usize = 60;
-
-// Classic BPF instructions (linux/filter.h).
-const LOAD_BYTE: u16 = 0x30;
-const LOAD_INDEX: u16 = 0x01;
-const LOAD_INDEX_FROM_IPV4_HEADER: u16 = 0xb1;
-const LOAD_INDEXED_WORD: u16 = 0x40;
-const LOAD_INDEXED_BYTE: u16 = 0x50;
-const AND: u16 = 0x54;
-const JUMP_IF_EQUAL: u16 = 0x15;
-const JUMP_IF_ANY_SET: u16 = 0x45;
-const DROP: SockFilter = SockFilter::new(0x06, 0, 0, 0);
-const DELIVER: SockFilter = SockFilter::new(0x06, 0, 0, u32::MAX);
+/// Some firewalls drop a SYN that names no maximum segment size. This one fits the least MTU of IPv6.
+const MAX_SEGMENT_SIZE: u16 = 1_220;
 
 /// The addresses of one probe. Both are of one family.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,18 +29,19 @@ pub(super) struct Reply {
     /// The sequence number of the SYN.
     pub sequence: u32,
     pub is_reset: bool,
-    /// From the first option, which is where TCP implementations put it.
     pub max_segment_size: Option<u16>,
 }
 
 /// Where the bytes that a socket receives begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Layout {
-    /// A raw IPv4 socket.
+    /// At the IP header, as on a raw IPv4 socket.
     Ipv4,
-    /// A raw IPv6 socket.
+    /// At the TCP header, as on a raw IPv6 socket.
     Tcp,
+    /// At the Ethernet header, as on a packet socket for IPv4.
     Ipv4Frame,
+    /// At the Ethernet header, as on a packet socket for IPv6.
     Ipv6Frame,
 }
 
@@ -69,135 +52,129 @@ impl Flow {
 
     /// Returns the reset that abandons the handshake whose SYN had `sequence`.
     pub fn reset(self, sequence: u32) -> Vec<u8> {
+        // A peer accepts a reset only with the number that it expects next, and the SYN has used one.
         self.segment(sequence.wrapping_add(1), 0, RST)
     }
 
     fn segment(self, sequence: u32, acknowledged: u32, flags: u8) -> Vec<u8> {
-        let options: &[u8] = if flags & SYN == 0 { &[] } else { &MSS_OPTION };
-        let length: u8 = if options.is_empty() { 20 } else { 24 };
-        let mut bytes = [self.source.port().to_be_bytes(), self.destination.port().to_be_bytes()].concat();
-        bytes.extend([sequence.to_be_bytes(), acknowledged.to_be_bytes()].concat());
-        bytes.extend([length << 2, flags, 0xfa, 0xf0, 0, 0, 0, 0]);
-        bytes.extend(options);
-        self.pad(&bytes, 0)
+        let is_syn = flags & SYN != 0;
+        let header = tcp::Header {
+            source_port: self.source.port(),
+            destination_port: self.destination.port(),
+            sequence,
+            acknowledged,
+            flags,
+            max_segment_size: if is_syn { Some(MAX_SEGMENT_SIZE) } else { None },
+        };
+        header.encode(self.source.ip(), self.destination.ip())
     }
 
     /// Appends zeros to a segment until it has `length` bytes, or one less if that is odd, and sets its checksum.
     pub fn pad(self, segment: &[u8], length: usize) -> Vec<u8> {
-        let mut bytes = segment.to_vec();
-        bytes.resize((length & !1).max(segment.len()), 0);
-        bytes[16..18].fill(0);
-        let length = u16::try_from(bytes.len()).unwrap_or(u16::MAX).to_be_bytes();
-        let sum = checksum(&[&self.addresses()[..], &[0, TCP], &length, &bytes].concat());
-        bytes[16..18].copy_from_slice(&sum);
-        bytes
+        let even_length = length - length % 2;
+        let mut padded = segment.to_vec();
+        if padded.len() < even_length {
+            padded.resize(even_length, 0);
+        }
+        // The zeros add nothing to the checksum, but it also covers the length.
+        tcp::set_checksum(&mut padded, self.source.ip(), self.destination.ip());
+        padded
     }
 
     /// Returns the Ethernet frame that carries a segment of this flow.
     pub fn frame(self, own: Mac, next_hop: Mac, segment: &[u8]) -> Vec<u8> {
-        let length = |header: usize| u16::try_from(header + segment.len()).unwrap_or(u16::MAX).to_be_bytes();
-        let (ethertype, header) = if self.source.is_ipv4() {
-            let rest = [0, 0, DONT_FRAGMENT, 0, HOP_LIMIT, TCP, 0, 0];
-            let mut header = [&[0x45, 0][..], &length(20), &rest, &self.addresses()].concat();
-            let sum = checksum(&header);
-            header[10..12].copy_from_slice(&sum);
-            (ETHERTYPE_IPV4, header)
-        } else {
-            (ETHERTYPE_IPV6, [&[0x60, 0, 0, 0][..], &length(0), &[TCP, HOP_LIMIT], &self.addresses()].concat())
+        let header = ip::Header {
+            source: self.source.ip(),
+            destination: self.destination.ip(),
+            protocol: TCP,
+            hop_limit: HOP_LIMIT,
         };
-        let mut frame = [&next_hop[..], &own, &ethertype.to_be_bytes(), &header, segment].concat();
-        frame.resize(frame.len().max(MIN_FRAME_BYTES), 0);
-        frame
-    }
-
-    fn addresses(self) -> Vec<u8> {
-        let octets = |address: SocketAddr| match address.ip() {
-            IpAddr::V4(ip) => ip.octets().to_vec(),
-            IpAddr::V6(ip) => ip.octets().to_vec(),
+        let frame = Frame {
+            destination: next_hop,
+            source: own,
+            ethertype: ip::ethertype(header.source),
+            payload: &header.encode(segment),
         };
-        [octets(self.source), octets(self.destination)].concat()
+        frame.encode()
     }
 }
 
-/// Returns the Internet checksum of an even number of bytes.
-fn checksum(bytes: &[u8]) -> [u8; 2] {
-    let add = |sum: u16, pair: &[u8]| {
-        let (sum, carry) = sum.overflowing_add(u16::from_be_bytes([pair[0], pair[1]]));
-        sum + u16::from(carry)
-    };
-    (!bytes.chunks_exact(2).fold(0, add)).to_be_bytes()
-}
-
-/// Parses an Ethernet frame into its IP source and a reply. Checksums are not verified: a segment from a container on
-/// the same machine has none yet.
-pub(super) fn parse_frame(frame: &[u8]) -> Option<(IpAddr, Reply)> {
-    let (header, packet) = frame.split_first_chunk::<14>()?;
-    match u16::from_be_bytes([header[12], header[13]]) {
-        ETHERTYPE_IPV4 => parse_ipv4(packet),
-        ETHERTYPE_IPV6 => {
-            let (header, segment) = packet.split_first_chunk::<40>().filter(|(header, _)| header[6] == TCP)?;
-            Some((IpAddr::from(*header[8..].first_chunk::<16>()?), parse_tcp(segment)?))
-        }
+/// Parses an Ethernet frame into its IP source and a reply.
+pub(super) fn parse_frame(bytes: &[u8]) -> Option<(IpAddr, Reply)> {
+    let frame = Frame::parse(bytes)?;
+    match frame.ethertype {
+        ETHERTYPE_IPV4 => parse_ipv4(frame.payload),
+        ETHERTYPE_IPV6 => parse_ipv6(frame.payload),
         _ => None,
     }
 }
 
-pub(super) fn parse_ipv4(packet: &[u8]) -> Option<(IpAddr, Reply)> {
-    let header = packet.first_chunk::<20>()?;
-    let (length, fragment_offset) = (usize::from(header[0] & 0x0f) * 4, [header[6] & 0x1f, header[7]]);
-    let segment = packet.get(length..).filter(|_| length >= 20 && header[9] == TCP && fragment_offset == [0, 0])?;
-    Some((IpAddr::from(*header[12..].first_chunk::<4>()?), parse_tcp(segment)?))
+/// Parses an IPv4 packet into its source and a reply.
+pub(super) fn parse_ipv4(bytes: &[u8]) -> Option<(IpAddr, Reply)> {
+    let packet = ip::V4Packet::parse(bytes)?;
+    if packet.protocol != TCP || packet.is_later_fragment {
+        return None;
+    }
+    let reply = parse_tcp(packet.payload)?;
+    Some((packet.source.into(), reply))
 }
 
+fn parse_ipv6(bytes: &[u8]) -> Option<(IpAddr, Reply)> {
+    let packet = ip::V6Packet::parse(bytes)?;
+    if packet.protocol != TCP {
+        return None;
+    }
+    let reply = parse_tcp(packet.payload)?;
+    Some((packet.source.into(), reply))
+}
+
+/// Parses a TCP segment. Its checksum is not verified: a segment from a container on the same machine has none yet.
 pub(super) fn parse_tcp(segment: &[u8]) -> Option<Reply> {
-    let header = segment.first_chunk::<20>()?;
-    let flags = header[13];
-    let option =
-        segment[20..].first_chunk::<4>().filter(|option| header[12] >> 4 > 5 && option[..2] == MSS_OPTION[..2]);
-    (flags & ACK != 0 && flags & (SYN | RST) != 0).then_some(Reply {
-        local_port: u16::from_be_bytes([header[2], header[3]]),
-        remote_port: u16::from_be_bytes([header[0], header[1]]),
-        sequence: u32::from_be_bytes(*header[8..].first_chunk()?).wrapping_sub(1),
-        is_reset: flags & RST != 0,
-        max_segment_size: option.map(|option| u16::from_be_bytes([option[2], option[3]])),
+    let header = tcp::Header::parse(segment)?;
+    let answers_syn = header.flags & ACK != 0 && header.flags & (SYN | RST) != 0;
+    if !answers_syn {
+        return None;
+    }
+    Some(Reply {
+        local_port: header.destination_port,
+        remote_port: header.source_port,
+        // The reply acknowledges the number after the SYN's.
+        sequence: header.acknowledged.wrapping_sub(1),
+        is_reset: header.flags & RST != 0,
+        max_segment_size: header.max_segment_size,
     })
 }
 
 /// Delivers the SYN-ACKs and resets whose acknowledgement number equals `value` in the bits of `mask`.
-pub(super) fn reply_filter(layout: Layout, value: u32, mask: u32) -> Vec<SockFilter> {
-    let instruction = |code, value| SockFilter::new(code, 0, 0, value);
-    let (protocol_at, load_header_length, start) = match layout {
-        Layout::Ipv4 => (None, instruction(LOAD_INDEX_FROM_IPV4_HEADER, 0), 0),
-        Layout::Tcp => (None, instruction(LOAD_INDEX, 0), 0),
-        Layout::Ipv4Frame => (Some(23), instruction(LOAD_INDEX_FROM_IPV4_HEADER, ETHERNET_BYTES), ETHERNET_BYTES),
-        Layout::Ipv6Frame => (Some(20), instruction(LOAD_INDEX, IPV6_BYTES), ETHERNET_BYTES),
+pub(super) fn reply_filter(layout: Layout, value: u32, mask: u32) -> Filter {
+    // A raw socket gets only TCP, but a packet socket gets every protocol of its family.
+    let at_segment = match layout {
+        Layout::Ipv4 => bpf::Builder::new().skip_ipv4_header(),
+        Layout::Tcp => bpf::Builder::new(),
+        Layout::Ipv4Frame => bpf::Builder::new()
+            .skip(ethernet::HEADER_BYTES)
+            .load_u8(ip::V4_PROTOCOL_OFFSET)
+            .unless_equal(TCP, Verdict::Drop)
+            .skip_ipv4_header(),
+        Layout::Ipv6Frame => bpf::Builder::new()
+            .skip(ethernet::HEADER_BYTES)
+            .load_u8(ip::V6_PROTOCOL_OFFSET)
+            .unless_equal(TCP, Verdict::Drop)
+            .skip(ip::V6_HEADER_BYTES),
     };
-    let mut filter: Vec<SockFilter> = protocol_at.into_iter().flat_map(|at| require_byte(at, TCP)).collect();
-    filter.extend([
-        load_header_length,
-        instruction(LOAD_INDEXED_BYTE, start + 13),
-        SockFilter::new(JUMP_IF_ANY_SET, 0, 4, (SYN | RST).into()),
-        instruction(LOAD_INDEXED_WORD, start + 8),
-        instruction(AND, mask),
-        SockFilter::new(JUMP_IF_EQUAL, 0, 1, value & mask),
-        DELIVER,
-        DROP,
-    ]);
-    filter
-}
-
-/// Delivers the frames that have each of these bytes at its offset.
-pub(super) fn byte_filter(bytes: &[(u32, u8)]) -> Vec<SockFilter> {
-    bytes.iter().flat_map(|(offset, value)| require_byte(*offset, *value)).chain([DELIVER]).collect()
-}
-
-fn require_byte(offset: u32, value: u8) -> [SockFilter; 3] {
-    [SockFilter::new(LOAD_BYTE, 0, 0, offset), SockFilter::new(JUMP_IF_EQUAL, 1, 0, value.into()), DROP]
+    at_segment
+        .load_u8(tcp::FLAGS_OFFSET)
+        .unless_any_set(SYN | RST, Verdict::Drop)
+        .load_u32(tcp::ACKNOWLEDGED_OFFSET)
+        .mask(mask)
+        .unless_equal(value & mask, Verdict::Drop)
+        .otherwise(Verdict::Deliver)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::packet::fixtures::passes;
     use proptest::prelude::*;
 
     /// Returns the flows in which replies come back.
@@ -208,20 +185,6 @@ mod tests {
 
     fn reply_frame(flow: Flow, acknowledged: u32, flags: u8) -> Vec<u8> {
         flow.frame([2; 6], [4; 6], &flow.segment(7, acknowledged, flags))
-    }
-
-    /// Runs a filter in the kernel, on a Unix socket, which needs no privileges.
-    fn passes(filter: &[SockFilter], bytes: &[u8]) -> bool {
-        let (sender, receiver) = std::os::unix::net::UnixDatagram::pair().unwrap();
-        socket2::SockRef::from(&receiver).attach_filter(filter).unwrap();
-        receiver.set_nonblocking(true).unwrap();
-        sender.send(bytes).unwrap();
-        receiver.recv(&mut [0; 128]).is_ok()
-    }
-
-    #[test]
-    fn checksum_matches_the_example_of_rfc_1071() {
-        assert_eq!(checksum(&[0x00, 0x01, 0xf2, 0x03, 0xf4, 0xf5, 0xf6, 0xf7]), (!0xddf2_u16).to_be_bytes());
     }
 
     #[test]

@@ -2,8 +2,8 @@
 
 use super::verdict::Backends;
 use crate::announce::interfaces::Interfaces;
-use crate::announce::packet::Mac;
 use crate::announce::watched::WatchedAddress;
+use crate::packet::Mac;
 use crate::plan::service::{PortPlan, Protocol, plan_ports};
 use crate::plan::{Family, NodeFacts};
 use fairlead_proto::model::{annotations, assignment};

@@ -3,7 +3,7 @@
 //! Lost SYNs count as well as failed probes. A node that drops a packet before it leaves has no conntrack entry for it,
 //! so the retransmission may go to another endpoint and succeed.
 
-use crate::announce::packet::Mac;
+use crate::packet::{Mac, format_mac};
 use std::net::IpAddr;
 use std::ops::Add;
 
@@ -208,7 +208,7 @@ impl Fault {
 
     /// Two hosts answer for the address.
     pub fn contested(first: Mac, second: Mac) -> Self {
-        let [first, second] = [first, second].map(|mac| mac.map(|byte| format!("{byte:02x}")).join(":"));
+        let [first, second] = [first, second].map(format_mac);
         Self::of_address(format!("two hosts answer for the address: {first} and {second}"))
     }
 

@@ -2,36 +2,43 @@
 //!
 //! Closing a packet socket waits for an RCU grace period, so all probes share one socket per protocol. It is open only
 //! while it is in use.
+//!
+//! A reply finds its probe by the sequence number that it acknowledges, which has three parts:
+//!
+//! | Bits | Tell apart | For |
+//! |---|---|---|
+//! | The first 12 | Runs of the agent | The filters of the shared sockets, which keep real connections out |
+//! | The next 16 | Bursts | The delivery to a subscriber |
+//! | The last 4 | Attempts | The burst itself |
 
-use super::segment::{self, ETHERTYPE_IPV4, Layout, Reply};
-use crate::announce::packet::{self, ADVERTISEMENT, ETHERTYPE_ARP, ETHERTYPE_IPV6, ICMPV6, Mac};
-use nix::ifaddrs::getifaddrs;
-use nix::sys::socket::{LinkAddr, MsgFlags, recvfrom, sendto, setsockopt, sockopt};
-use socket2::{Domain, SockFilter, Socket, Type};
+use super::segment::{self, Layout, Reply};
+use crate::packet::bpf::{self, Filter, Verdict};
+use crate::packet::ethernet::{self, ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6};
+use crate::packet::socket::{self, Egress, PacketSocket, Recipient};
+use crate::packet::{Mac, arp, ip, ndp, neighbor};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::AsRawFd as _;
 use std::rc::Rc;
-use std::time::Duration;
-use tokio::io::Interest;
-use tokio::net::UdpSocket;
+use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
+use tokio::time::timeout;
 
-/// A socket is closed once nobody has used it for this long.
+/// A socket is closed once nobody has used it for this long. That is several rounds, so steady probes keep it open.
 const IDLE_TIME: Duration = Duration::from_secs(5);
+/// Size of a socket's receive buffer.
 const BUFFER_BYTES: usize = 1024 * 1024;
+/// This much of a frame is read, which is enough for its headers and options.
+const READ_BYTES: usize = 256;
 /// Capacity of a subscription's queue.
 const QUEUE_CAPACITY: usize = 128;
 /// The bits of a sequence number that are the same in all probes of one run of the agent.
 const RUN_MASK: u32 = 0xfff0_0000;
 /// The bits of a sequence number that are the same in all probes of one burst.
 pub(super) const BURST_MASK: u32 = 0xffff_fff0;
-/// `PACKET_HOST`: the frame is addressed to this host alone.
-const TO_THIS_HOST: u8 = 0;
-const ARP_REPLY: u8 = 2;
 
+/// What a socket receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Protocol {
     Tcp4,
@@ -43,37 +50,88 @@ enum Protocol {
 /// The frames that a subscriber waits for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Topic {
-    /// Replies from an address to the burst with this first sequence number.
-    Replies(IpAddr, u32),
-    /// Answers for an address that arrive on an interface.
-    Neighbors(IpAddr, u32),
+    /// Replies from `address` to the burst whose first sequence number is `sequence`. They count on any interface,
+    /// because the way back may differ from the way there.
+    Replies { address: IpAddr, sequence: u32 },
+    /// ARP or NDP answers for `address` that arrive on `interface`.
+    Neighbors { address: IpAddr, interface: u32 },
 }
 
 /// What a frame says.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Received {
     Reply(Reply),
+    /// This host has the address.
     Neighbor(Mac),
 }
 
 /// The sockets. It must be used inside a `LocalSet`.
 pub(super) struct Wire {
+    /// The random part that all sequence numbers of this run share.
     run: u32,
+    /// Counts the bursts, and wraps.
     bursts: Cell<u16>,
-    /// Each with the time of its last use. Tokio's UDP type serves any datagram socket.
-    sockets: RefCell<BTreeMap<Protocol, (Rc<UdpSocket>, std::time::Instant)>>,
-    /// The socket addresses that select an interface, by index. Only `getifaddrs` can make one without `unsafe`.
-    destinations: RefCell<BTreeMap<u32, LinkAddr>>,
+    sockets: RefCell<BTreeMap<Protocol, OpenSocket>>,
+    /// The interfaces by index. They are read again when one is missing.
+    egresses: RefCell<BTreeMap<u32, Egress>>,
     subscribers: RefCell<BTreeMap<Topic, mpsc::Sender<Received>>>,
+}
+
+struct OpenSocket {
+    socket: Rc<PacketSocket>,
+    /// When the last subscription began.
+    used_at: Instant,
 }
 
 /// Sends frames on one interface, and receives those of one topic.
 pub(super) struct Subscription {
     wire: Rc<Wire>,
     topic: Topic,
-    socket: Rc<UdpSocket>,
-    destination: LinkAddr,
+    socket: Rc<PacketSocket>,
+    egress: Egress,
     received: mpsc::Receiver<Received>,
+}
+
+impl Topic {
+    fn protocol(self) -> Protocol {
+        match self {
+            Self::Replies { address: IpAddr::V4(_), .. } => Protocol::Tcp4,
+            Self::Replies { address: IpAddr::V6(_), .. } => Protocol::Tcp6,
+            Self::Neighbors { address: IpAddr::V4(_), .. } => Protocol::Arp,
+            Self::Neighbors { address: IpAddr::V6(_), .. } => Protocol::Ndp,
+        }
+    }
+}
+
+impl Protocol {
+    fn ethertype(self) -> u16 {
+        match self {
+            Self::Tcp4 => ETHERTYPE_IPV4,
+            Self::Tcp6 | Self::Ndp => ETHERTYPE_IPV6,
+            Self::Arp => ETHERTYPE_ARP,
+        }
+    }
+
+    /// Returns the filter that delivers only what may answer a probe of this run.
+    fn filter(self, run: u32) -> Filter {
+        match self {
+            Self::Tcp4 => segment::reply_filter(Layout::Ipv4Frame, run, RUN_MASK),
+            Self::Tcp6 => segment::reply_filter(Layout::Ipv6Frame, run, RUN_MASK),
+            Self::Arp => bpf::Builder::new()
+                .skip(ethernet::HEADER_BYTES)
+                .load_u8(arp::OPERATION_OFFSET)
+                .unless_equal(arp::REPLY, Verdict::Drop)
+                .otherwise(Verdict::Deliver),
+            Self::Ndp => bpf::Builder::new()
+                .skip(ethernet::HEADER_BYTES)
+                .load_u8(ip::V6_PROTOCOL_OFFSET)
+                .unless_equal(ip::ICMPV6, Verdict::Drop)
+                .skip(ip::V6_HEADER_BYTES)
+                .load_u8(ndp::TYPE_OFFSET)
+                .unless_equal(ndp::ADVERTISEMENT, Verdict::Drop)
+                .otherwise(Verdict::Deliver),
+        }
+    }
 }
 
 impl Wire {
@@ -82,119 +140,124 @@ impl Wire {
             run: rand::random::<u32>() & RUN_MASK,
             bursts: Cell::default(),
             sockets: RefCell::default(),
-            destinations: RefCell::default(),
+            egresses: RefCell::default(),
             subscribers: RefCell::default(),
         })
     }
 
     /// Returns the first sequence number of a new burst.
     pub fn next_sequence(&self) -> u32 {
-        self.bursts.set(self.bursts.get().wrapping_add(1));
-        self.run | (u32::from(self.bursts.get()) << BURST_MASK.trailing_zeros())
+        let burst = self.bursts.get().wrapping_add(1);
+        self.bursts.set(burst);
+        let attempt_bits = BURST_MASK.trailing_zeros();
+        self.run | (u32::from(burst) << attempt_bits)
     }
 
-    /// Fails if the topic has a subscriber already, or if the socket cannot be opened.
+    /// Subscribes to `topic`, with `interface` as the way out.
+    ///
+    /// # Errors
+    /// The topic has a subscriber already, the socket cannot be opened, or the interface does not exist.
     pub fn subscribe(self: &Rc<Self>, topic: Topic, interface: u32) -> io::Result<Subscription> {
         if self.subscribers.borrow().contains_key(&topic) {
             return Err(io::ErrorKind::ResourceBusy.into());
         }
-        let socket = self.socket(match topic {
-            Topic::Replies(IpAddr::V4(_), _) => Protocol::Tcp4,
-            Topic::Replies(IpAddr::V6(_), _) => Protocol::Tcp6,
-            Topic::Neighbors(IpAddr::V4(_), _) => Protocol::Arp,
-            Topic::Neighbors(IpAddr::V6(_), _) => Protocol::Ndp,
-        })?;
-        let destination = self.destination(interface)?;
+        let socket = self.socket(topic.protocol())?;
+        let egress = self.egress(interface)?;
         let (sender, received) = mpsc::channel(QUEUE_CAPACITY);
         self.subscribers.borrow_mut().insert(topic, sender);
-        Ok(Subscription { wire: self.clone(), topic, socket, destination, received })
+        Ok(Subscription { wire: self.clone(), topic, socket, egress, received })
     }
 
-    fn destination(&self, interface: u32) -> io::Result<LinkAddr> {
-        let mut destinations = self.destinations.borrow_mut();
-        if !destinations.contains_key(&interface) {
-            let links = getifaddrs()?.filter_map(|entry| entry.address?.as_link_addr().copied());
-            *destinations = links.filter_map(|link| Some((u32::try_from(link.ifindex()).ok()?, link))).collect();
+    fn egress(&self, interface: u32) -> io::Result<Egress> {
+        let mut egresses = self.egresses.borrow_mut();
+        if !egresses.contains_key(&interface) {
+            *egresses = socket::read_egresses()?;
         }
-        destinations.get(&interface).copied().ok_or_else(|| io::ErrorKind::NotFound.into())
+        match egresses.get(&interface) {
+            Some(egress) => Ok(*egress),
+            None => Err(io::ErrorKind::NotFound.into()),
+        }
     }
 
-    fn socket(self: &Rc<Self>, protocol: Protocol) -> io::Result<Rc<UdpSocket>> {
-        let (mut sockets, now) = (self.sockets.borrow_mut(), std::time::Instant::now());
-        if let Some((socket, used_at)) = sockets.get_mut(&protocol) {
-            *used_at = now;
-            return Ok(socket.clone());
+    /// Returns the socket for `protocol`, and opens it if necessary.
+    fn socket(self: &Rc<Self>, protocol: Protocol) -> io::Result<Rc<PacketSocket>> {
+        let now = Instant::now();
+        let mut sockets = self.sockets.borrow_mut();
+        if let Some(open) = sockets.get_mut(&protocol) {
+            open.used_at = now;
+            return Ok(open.socket.clone());
         }
-        let (ethertype, filter) = self.selection(protocol);
-        let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(i32::from(ethertype.to_be()).into()))?;
-        socket.attach_filter(&filter)?;
-        // The default size is enough for all but the largest queries.
-        let _ = setsockopt(&socket, sockopt::RcvBufForce, &BUFFER_BYTES);
-        let socket = Rc::new(UdpSocket::from_std(socket.into())?);
-        sockets.insert(protocol, (socket.clone(), now));
+        let socket = Rc::new(PacketSocket::open(protocol.ethertype(), &protocol.filter(self.run))?);
+        // If this fails, the default size is enough for all but the largest queries.
+        let _ = socket.force_receive_buffer(BUFFER_BYTES);
+        sockets.insert(protocol, OpenSocket { socket: socket.clone(), used_at: now });
         tokio::task::spawn_local(self.clone().serve(protocol, socket.clone()));
         Ok(socket)
     }
 
-    fn selection(&self, protocol: Protocol) -> (u16, Vec<SockFilter>) {
-        match protocol {
-            Protocol::Tcp4 => (ETHERTYPE_IPV4, segment::reply_filter(Layout::Ipv4Frame, self.run, RUN_MASK)),
-            Protocol::Tcp6 => (ETHERTYPE_IPV6, segment::reply_filter(Layout::Ipv6Frame, self.run, RUN_MASK)),
-            Protocol::Arp => (ETHERTYPE_ARP, segment::byte_filter(&[(21, ARP_REPLY)])),
-            Protocol::Ndp => (ETHERTYPE_IPV6, segment::byte_filter(&[(20, ICMPV6), (54, ADVERTISEMENT)])),
-        }
-    }
-
     /// Delivers a socket's frames until it is idle, and then closes it.
-    async fn serve(self: Rc<Self>, protocol: Protocol, socket: Rc<UdpSocket>) {
-        let is_idle = || {
-            // The map and this task hold one reference each.
-            Rc::strong_count(&socket) == 2
-                && self.sockets.borrow().get(&protocol).is_none_or(|(_, used_at)| used_at.elapsed() >= IDLE_TIME)
-        };
-        while !is_idle() {
-            let _ =
-                tokio::time::timeout(IDLE_TIME, socket.async_io(Interest::READABLE, || self.deliver(&socket))).await;
+    async fn serve(self: Rc<Self>, protocol: Protocol, socket: Rc<PacketSocket>) {
+        let mut buffer = [0; READ_BYTES];
+        while !self.is_idle(protocol, &socket) {
+            // An error takes no frame from the socket's queue, so the next read makes up for it.
+            let Ok(Ok(arrival)) = timeout(IDLE_TIME, socket.receive(&mut buffer)).await else {
+                continue;
+            };
+            // An answer to one of this host's probes is addressed to it alone.
+            if arrival.recipient == Recipient::ThisHost {
+                self.deliver(&buffer[..arrival.length], arrival.interface);
+            }
         }
         self.sockets.borrow_mut().remove(&protocol);
-        if let Some(socket) = Rc::into_inner(socket).and_then(|socket| socket.into_std().ok()) {
-            tokio::task::spawn_blocking(move || drop(socket));
+        if let Some(socket) = Rc::into_inner(socket) {
+            socket.close();
         }
     }
 
-    fn deliver(&self, socket: &UdpSocket) -> io::Result<()> {
-        let mut buffer = [0; 256];
-        let (length, from) = recvfrom::<LinkAddr>(socket.as_raw_fd(), &mut buffer)?;
-        let from = from.filter(|from| from.pkttype() == TO_THIS_HOST);
-        if let Some((topic, received)) = from.and_then(|from| classify(buffer.get(..length)?, from.ifindex()))
-            && let Some(subscriber) = self.subscribers.borrow().get(&topic)
-        {
+    fn is_idle(&self, protocol: Protocol, socket: &Rc<PacketSocket>) -> bool {
+        // `sockets` and `serve` hold one reference each. Any other is a subscription's.
+        let has_subscriptions = Rc::strong_count(socket) > 2;
+        if has_subscriptions {
+            return false;
+        }
+        let sockets = self.sockets.borrow();
+        sockets.get(&protocol).is_none_or(|open| open.used_at.elapsed() >= IDLE_TIME)
+    }
+
+    /// Passes a frame to the subscriber of its topic, if there is one.
+    fn deliver(&self, frame: &[u8], interface: u32) {
+        let Some((topic, received)) = classify(frame, interface) else {
+            return;
+        };
+        if let Some(subscriber) = self.subscribers.borrow().get(&topic) {
+            // A full queue loses the frame as the network might, and the subscriber's next attempt asks again.
             let _ = subscriber.try_send(received);
         }
-        Ok(())
     }
 }
 
-/// A reply counts on any interface, because the way back may differ from the way there.
-fn classify(frame: &[u8], interface: usize) -> Option<(Topic, Received)> {
-    if let Some((source, reply)) = segment::parse_frame(frame) {
-        return Some((Topic::Replies(source, reply.sequence & BURST_MASK), Received::Reply(reply)));
+/// Returns the topic of a frame and what it says.
+fn classify(frame: &[u8], interface: u32) -> Option<(Topic, Received)> {
+    if let Some((address, reply)) = segment::parse_frame(frame) {
+        let topic = Topic::Replies { address, sequence: reply.sequence & BURST_MASK };
+        return Some((topic, Received::Reply(reply)));
     }
-    let message = packet::parse(frame)?;
-    Some((Topic::Neighbors(message.claimed?, u32::try_from(interface).ok()?), Received::Neighbor(message.sender)))
+    let message = neighbor::parse(frame)?;
+    let topic = Topic::Neighbors { address: message.claimed?, interface };
+    Some((topic, Received::Neighbor(message.sender)))
 }
 
 impl Subscription {
     /// Sends a frame without waiting.
     pub fn send(&self, frame: &[u8]) -> io::Result<()> {
-        sendto(self.socket.as_raw_fd(), frame, &self.destination, MsgFlags::empty())?;
-        Ok(())
+        self.socket.send(&self.egress, frame)
     }
 
     /// Waits for the next frame. Cancel safe.
     pub async fn receive(&mut self) -> Received {
         match self.received.recv().await {
             Some(received) => received,
+            // The wire keeps the sender for as long as this subscription exists.
             None => std::future::pending().await,
         }
     }

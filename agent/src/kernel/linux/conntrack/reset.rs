@@ -16,6 +16,7 @@ use crate::kernel::linux::nftables::netlink::family_number;
 use crate::kernel::linux::wire::{
     CREATE, EXCLUSIVE, NetlinkSocket, Request, find_attribute, octets, put_attribute, put_nested,
 };
+use crate::packet::tcp::{self, ACK, SYN};
 use crate::plan::Family;
 use crate::plan::flows::{Flow, FlowSelector};
 use crate::plan::host::SERVICE_FLOW_MARK;
@@ -24,9 +25,14 @@ use netlink_sys::protocols::NETLINK_NETFILTER;
 use socket2::{Domain, Socket, Type};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
 
 /// How long an entry waits for a client that the first segment did not reach.
 const TIMEOUT_SECONDS: u32 = 3_600;
+/// No socket can listen on this port, so the kernel answers every segment to it with a reset.
+const CLOSED_PORT: u16 = 0;
+/// The ports to which the kernel may translate the source of an end's segments.
+const SOURCE_PORTS: RangeInclusive<u16> = 1_024..=u16::MAX;
 
 // linux/netfilter/nfnetlink_conntrack.h
 const NAT_SOURCE: u16 = 6;
@@ -46,9 +52,6 @@ const CLOSE: u8 = 8;
 /// IP_CT_TCP_FLAG_CLOSE_INIT, which lets a SYN replace the entry, and IP_CT_TCP_FLAG_BE_LIBERAL.
 const TRACKING_FLAGS: u8 = 0x04 | 0x08;
 
-const SYN: u8 = 0x02;
-const ACK: u8 = 0x10;
-
 /// Resets the Service connections of `family` for which `is_closed` returns `true`, and returns how many it found.
 /// Only flows that resemble the `candidates` are offered. Uses the calling thread's network namespace.
 ///
@@ -61,46 +64,70 @@ pub(crate) fn reset_connections(
     candidates: &[FlowSelector],
     is_closed: impl Fn(&Flow) -> bool,
 ) -> io::Result<usize> {
-    let (mut table, mut socket) = (Table::open()?, NetlinkSocket::open(NETLINK_NETFILTER)?);
-    let (mut found, mut first_error) = (0, None);
-    table.delete_where(family, Filter::common(candidates.iter()), |mut entries, delete| {
-        entries.retain(|entry| entry.is_service_flow && (entry.is_open || entry.unanswered) && is_closed(&entry.flow));
-        for entry in entries.extract_if(.., |entry| entry.is_open) {
+    let mut table = Table::open()?;
+    let mut socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
+    let mut found = 0;
+    let mut first_error = None;
+    table.delete_where(family, Filter::common(candidates.iter()), |entries, delete| {
+        let mut unanswered = Vec::new();
+        for entry in entries {
+            let is_live = entry.is_open || entry.unanswered;
+            if !entry.is_service_flow || !is_live || !is_closed(&entry.flow) {
+                continue;
+            }
+            if !entry.is_open {
+                unanswered.push(entry);
+                continue;
+            }
             found += 1;
+            // One failure must not keep the other connections open.
             if let Err(error) = reset(&mut socket, family, &entry) {
                 first_error.get_or_insert(error);
             }
         }
-        delete(&entries)
+        delete(&unanswered)
     })?;
-    first_error.map_or(Ok(found), Err)
+    match first_error {
+        Some(error) => Err(error),
+        None => Ok(found),
+    }
 }
 
+/// Replaces the entry of one connection with those of its ends, and makes each end send a segment.
 fn reset(socket: &mut NetlinkSocket, family: Family, entry: &Entry<'_>) -> io::Result<()> {
     // A firewall with connection tracking passes a SYN-ACK to a client whatever its sequence number, but never one to
     // a server.
-    let ends = [
-        End::new(entry.source, entry.flow.destination, SYN | ACK),
-        End::new(entry.flow.answered_from, entry.reply_destination, ACK),
-    ];
-    let ends: Vec<End> = ends.into_iter().flatten().collect();
+    let client = End::new(entry.source, entry.flow.destination, SYN | ACK);
+    let server = End::new(entry.flow.answered_from, entry.reply_destination, ACK);
+    let ends: Vec<End> = [client, server].into_iter().flatten().collect();
+
     let delete = request(DELETE, 0, family, |out| {
         put_tuple(out, TUPLE_ORIGINAL, &tcp_tuple(entry.source, entry.flow.destination));
         put_attribute(out, ID, entry.id);
     });
     // One batch leaves little time for a packet to create an entry of its own.
-    let requests: Vec<Request> = std::iter::once(delete).chain(ends.iter().map(|end| end.create(family))).collect();
-    let mut failures = socket.send_batch(&requests)?;
-    for (index, end) in (1..).zip(&ends) {
-        if failures.iter().all(|(failed, _)| *failed != index)
-            && let Err(error) = end.provoke(socket, family)
-        {
+    let mut requests = vec![delete];
+    requests.extend(ends.iter().map(|end| end.create(family)));
+    let failures = socket.send_batch(&requests)?;
+
+    for (index, end) in ends.iter().enumerate() {
+        // The deletion is the first request.
+        let request_index = index + 1;
+        let has_entry = failures.iter().all(|(failed_index, _)| *failed_index != request_index);
+        if has_entry && let Err(error) = end.provoke(socket, family) {
             tracing::debug!(%error, peer = %end.tuple.from, "the peer will be reset only when it next sends");
         }
     }
-    // The connection has ended or a packet came first. The caller's next scan finds it if it is still open.
-    failures.retain(|(_, error)| !matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::AlreadyExists));
-    failures.pop().map_or(Ok(()), |(_, error)| Err(error))
+
+    let mut result = Ok(());
+    for (_, error) in failures {
+        // The connection has ended or a packet came first. The caller's next scan finds it if it is still open.
+        let is_race = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::AlreadyExists);
+        if !is_race {
+            result = Err(error);
+        }
+    }
+    result
 }
 
 /// One end of a connection.
@@ -114,12 +141,15 @@ struct End {
 }
 
 impl End {
-    /// Returns `None` if this host has no route to `from`.
+    /// Returns `None` if this host cannot send to `from`.
     fn new(from: SocketAddr, to: SocketAddr, flags: u8) -> Option<Self> {
-        let socket = Socket::new(Domain::for_address(from), Type::DGRAM, None).ok()?;
-        // Nothing is sent: connecting a UDP socket only chooses the route.
-        socket.connect(&from.into()).ok()?;
-        Some(Self { tuple: tcp_tuple(from, to), local: socket.local_addr().ok()?.as_socket()?.ip(), flags })
+        match local_address_towards(from) {
+            Ok(local) => Some(Self { tuple: tcp_tuple(from, to), local, flags }),
+            Err(error) => {
+                tracing::debug!(%error, peer = %from, "cannot reach the peer, so it will not be reset");
+                None
+            }
+        }
     }
 
     /// Returns the request for the entry that leads this end's segments to port 0.
@@ -135,28 +165,56 @@ impl End {
                 put_nested(out, TCP, |out| {
                     put_attribute(out, TCP_STATE, &[CLOSE]);
                     for direction in [TCP_FLAGS_ORIGINAL, TCP_FLAGS_REPLY] {
+                        // The flags, and the mask of those that are to change.
                         put_attribute(out, direction, &[TRACKING_FLAGS, TRACKING_FLAGS]);
                     }
                 });
             });
-            put_translation(out, NAT_DESTINATION, self.local, (0, 0));
+            put_translation(out, NAT_DESTINATION, self.local, CLOSED_PORT..=CLOSED_PORT);
             // All connections of an endpoint have one source, so the kernel has to give each another port.
-            put_translation(out, NAT_SOURCE, self.tuple.from.ip(), (1_024, u16::MAX));
+            put_translation(out, NAT_SOURCE, self.tuple.from.ip(), SOURCE_PORTS);
         })
     }
 
     /// Sends a segment from port 0, which the entry translates into one of the connection.
     fn provoke(&self, netlink: &mut NetlinkSocket, family: Family) -> io::Result<()> {
-        let messages = netlink.request(&request(GET, 0, family, |out| put_tuple(out, TUPLE_ORIGINAL, &self.tuple)))?;
-        let attributes = messages.first().and_then(|(_, body)| body.get(NFGENMSG_BYTES..)).unwrap_or_default();
-        let path = [TUPLE_REPLY, TUPLE_PROTOCOL, DESTINATION_PORT];
-        let port = path.into_iter().fold(attributes, find_attribute).try_into().map_err(io::Error::other)?;
+        let header = tcp::Header {
+            source_port: CLOSED_PORT,
+            destination_port: self.translated_port(netlink, family)?,
+            sequence: 1,
+            // With 0, conntrack would take a SYN-ACK for the start of a new connection.
+            acknowledged: 1,
+            flags: self.flags,
+            max_segment_size: None,
+        };
+        // The address of a raw socket has no port.
         let peer = SocketAddr::new(self.tuple.from.ip(), 0);
         let socket = Socket::new(Domain::for_address(peer), Type::RAW.nonblocking(), Some(socket2::Protocol::TCP))?;
         socket.connect(&peer.into())?;
-        let segment = segment(self.local, SocketAddr::new(peer.ip(), u16::from_be_bytes(port)), self.flags);
-        socket.send(&segment).map(drop)
+        socket.send(&header.encode(self.local, peer.ip()))?;
+        Ok(())
     }
+
+    /// Returns the one of the [`SOURCE_PORTS`] that the kernel has given to this end's entry.
+    fn translated_port(&self, netlink: &mut NetlinkSocket, family: Family) -> io::Result<u16> {
+        let get = request(GET, 0, family, |out| put_tuple(out, TUPLE_ORIGINAL, &self.tuple));
+        let messages = netlink.request(&get)?;
+        // Whatever is missing reads as empty, which fails the conversion at the end.
+        let attributes = messages.first().and_then(|(_, body)| body.get(NFGENMSG_BYTES..)).unwrap_or_default();
+        let reply_tuple = find_attribute(attributes, TUPLE_REPLY);
+        let protocol = find_attribute(reply_tuple, TUPLE_PROTOCOL);
+        let port = find_attribute(protocol, DESTINATION_PORT);
+        Ok(u16::from_be_bytes(port.try_into().map_err(io::Error::other)?))
+    }
+}
+
+/// Returns the source address of this host's route to `peer`.
+fn local_address_towards(peer: SocketAddr) -> io::Result<IpAddr> {
+    let socket = Socket::new(Domain::for_address(peer), Type::DGRAM, None)?;
+    // Nothing is sent: connecting a UDP socket only chooses the route.
+    socket.connect(&peer.into())?;
+    let local = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
+    Ok(local.ip())
 }
 
 fn tcp_tuple(from: SocketAddr, to: SocketAddr) -> FlowTuple {
@@ -164,32 +222,20 @@ fn tcp_tuple(from: SocketAddr, to: SocketAddr) -> FlowTuple {
 }
 
 fn request(kind: u16, flags: u16, family: Family, put_attributes: impl FnOnce(&mut Vec<u8>)) -> Request {
+    // `struct nfgenmsg`: the family, the version and a resource ID.
     let mut body = vec![family_number(family), 0, 0, 0];
     put_attributes(&mut body);
     Request { kind, flags, body }
 }
 
-fn put_translation(out: &mut Vec<u8>, kind: u16, address: IpAddr, (first_port, last_port): (u16, u16)) {
+/// Writes a translation of the source or the destination, as `kind` says, to `address` and one of `ports`.
+fn put_translation(out: &mut Vec<u8>, kind: u16, address: IpAddr, ports: RangeInclusive<u16>) {
+    let address_kind = if address.is_ipv4() { NAT_V4_ADDRESS } else { NAT_V6_ADDRESS };
     put_nested(out, kind, |out| {
-        put_attribute(out, if address.is_ipv4() { NAT_V4_ADDRESS } else { NAT_V6_ADDRESS }, &octets(address));
+        put_attribute(out, address_kind, &octets(address));
         put_nested(out, NAT_PORTS, |out| {
-            put_attribute(out, NAT_FIRST_PORT, &first_port.to_be_bytes());
-            put_attribute(out, NAT_LAST_PORT, &last_port.to_be_bytes());
+            put_attribute(out, NAT_FIRST_PORT, &ports.start().to_be_bytes());
+            put_attribute(out, NAT_LAST_PORT, &ports.end().to_be_bytes());
         });
     });
-}
-
-/// Encodes an empty TCP segment from port 0. Its acknowledgement number is 1, because conntrack would take a SYN-ACK
-/// with 0 for the start of a new connection.
-fn segment(source: IpAddr, destination: SocketAddr, flags: u8) -> [u8; 20] {
-    let [high, low] = destination.port().to_be_bytes();
-    let mut segment = [0, 0, high, low, 0, 0, 0, 1, 0, 0, 0, 1, 5 << 4, flags, 0xfa, 0xf0, 0, 0, 0, 0];
-    // The pseudo-header ends with the protocol and the segment's length.
-    let covered = [octets(source), octets(destination.ip()), vec![0, 6, 0, 20], segment.to_vec()].concat();
-    let sum = covered.chunks_exact(2).fold(0_u16, |sum, pair| {
-        let (sum, carry) = sum.overflowing_add(u16::from_be_bytes([pair[0], pair[1]]));
-        sum + u16::from(carry)
-    });
-    segment[16..18].copy_from_slice(&(!sum).to_be_bytes());
-    segment
 }
