@@ -58,11 +58,23 @@ impl Neighbors {
     /// Returns who answers for the address of `segment`, which `owner` should. It asks again if the last look-up began
     /// more than `max_age` ago. Without budget, it falls back on what is known.
     pub async fn resolve(&self, segment: &Segment, owner: &str, max_age: Duration) -> Answer {
+        let question = ask(self.wire.clone(), segment.clone());
+        self.resolve_with(segment, owner, max_age, question).await
+    }
+
+    /// Like [`Self::resolve`]. `question` is run only if a new look-up begins.
+    async fn resolve_with(
+        &self,
+        segment: &Segment,
+        owner: &str,
+        max_age: Duration,
+        question: impl Future<Output = io::Result<Answer>> + 'static,
+    ) -> Answer {
         let (key, now) = ((segment.address, owner.to_owned()), Instant::now());
         let last = self.lookups.borrow().get(&key).cloned();
         let lookup = match last {
             Some((began, lookup)) if now < began + max_age || lookup.peek().is_none() => lookup,
-            _ if self.spend(now) => self.begin(key, segment, now),
+            _ if self.spend(now) => self.begin(key, question, now),
             Some((began, lookup)) if now < began + lifetime(&lookup) => lookup,
             _ => {
                 let exhausted = || Answer::Unknown("the limit on ARP and NDP requests is reached".to_owned());
@@ -81,12 +93,19 @@ impl Neighbors {
         is_allowed
     }
 
-    fn begin(&self, key: (IpAddr, String), segment: &Segment, now: Instant) -> Lookup {
+    fn begin(
+        &self,
+        key: (IpAddr, String),
+        question: impl Future<Output = io::Result<Answer>> + 'static,
+        now: Instant,
+    ) -> Lookup {
         // A task of its own finishes even if the caller gives up.
-        let task = tokio::task::spawn_local(ask(self.wire.clone(), segment.clone()));
+        let task = tokio::task::spawn_local(question);
         let unknown = |error: io::Error| Answer::Unknown(format!("failed to ask who has the address: {error}"));
         let lookup = async move { task.await.unwrap_or_else(|error| Err(error.into())).unwrap_or_else(unknown) };
         let (mut lookups, lookup) = (self.lookups.borrow_mut(), lookup.boxed_local().shared());
+        // `peek` sees the answer only once the shared future has been polled to its end, and every caller may give up.
+        tokio::task::spawn_local(lookup.clone());
         lookups.retain(|_, (began, _)| now < *began + MAX_AGE);
         lookups.insert(key, (now, lookup.clone()));
         lookup
@@ -118,4 +137,53 @@ async fn ask(wire: Rc<Wire>, segment: Segment) -> io::Result<Answer> {
         return Err(io::Error::other("the agent did not run on time"));
     }
     Ok(Answer::Nobody)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use tokio::task::LocalSet;
+    use tokio::time::{sleep, timeout};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Resolves one address, with answers that may be a second old. A new look-up gets `answer` after 100 ms.
+    async fn resolve(neighbors: &Neighbors, answer: Answer) -> Answer {
+        let segment = Segment {
+            address: [192, 0, 2, 200].into(),
+            interface: 1,
+            own: [2; 6],
+            source: [192, 0, 2, 1].into(),
+            link_local: None,
+            holder: None,
+            may_have_several: false,
+        };
+        let question = async {
+            sleep(SECOND / 10).await;
+            Ok(answer)
+        };
+        neighbors.resolve_with(&segment, "n2", SECOND, question).await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn answer_ages_although_its_caller_gave_up() {
+        let test = async {
+            let neighbors = Neighbors::new(Wire::new());
+            assert!(timeout(SECOND / 100, resolve(&neighbors, Answer::Nobody)).await.is_err());
+            sleep(SECOND * 60).await;
+            assert_eq!(resolve(&neighbors, Answer::One([4; 6])).await, Answer::One([4; 6]));
+        };
+        LocalSet::new().run_until(test).await;
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn running_or_recent_lookup_is_shared() {
+        let test = async {
+            let neighbors = Neighbors::new(Wire::new());
+            assert!(timeout(SECOND / 100, resolve(&neighbors, Answer::One([4; 6]))).await.is_err());
+            assert_eq!(resolve(&neighbors, Answer::Nobody).await, Answer::One([4; 6]), "running");
+            assert_eq!(resolve(&neighbors, Answer::Nobody).await, Answer::One([4; 6]), "recent");
+        };
+        LocalSet::new().run_until(test).await;
+    }
 }
