@@ -1,8 +1,8 @@
 //! Derives the node's condition from its own failing probes and from other nodes' reports. Pure.
 
 use super::failing::Failing;
-use super::target::Scope;
-use super::verdict::Verdict;
+use super::target::{Key, Scope};
+use super::verdict::{Fault, Verdict};
 use crate::host::conditions::{self, SERVICE_PATH};
 use fairlead_proto::model::path::normalize_report;
 use fairlead_proto::v1::{HostCondition, HostConditionState, PathKind, PathReport, PathResult};
@@ -12,23 +12,37 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of nodes whose reports are kept.
 const MAX_OBSERVERS: usize = 16;
-/// A report counts for this long unless it is repeated.
+/// A report counts for this long unless it is repeated. Observers repeat it every 2 s, so one may be lost.
 const REPORT_LIFETIME: Duration = Duration::from_secs(6);
 
 #[derive(Debug, Default)]
 pub(super) struct Condition {
-    /// The failures that each observer has reported, and when.
-    reports: BTreeMap<String, (Vec<PathResult>, Instant)>,
+    /// The last report of each observer, unless it was empty.
+    reports: BTreeMap<String, ReceivedReport>,
     /// Whether one of this node's own probes has passed.
     pub has_passed: bool,
     /// The message of the last failing condition. It stays while it is true, because each change is a write.
     message: String,
 }
 
+#[derive(Debug)]
+struct ReceivedReport {
+    failures: Vec<PathResult>,
+    received_at: Instant,
+}
+
+/// A failing path that counts against this node.
 struct Cause {
     service: NamespacedName,
-    reason: &'static str,
+    reason: Reason,
     message: String,
+}
+
+#[derive(Clone, Copy)]
+enum Reason {
+    ProbesFail,
+    EndpointsUnreachable,
+    PeerProbesFail,
 }
 
 impl Condition {
@@ -36,55 +50,102 @@ impl Condition {
     pub fn take_report(&mut self, report: &PathReport, known: impl Fn(&NamespacedName) -> bool, now: Instant) {
         let PathReport { observer, mut failures, .. } = normalize_report(report, &report.observer);
         failures.retain(|failure| known(&NamespacedName::parse(&failure.service)));
+        // An empty report withdraws the last one.
         self.reports.remove(&observer);
         if !failures.is_empty() && self.reports.len() < MAX_OBSERVERS {
-            self.reports.insert(observer, (failures, now));
+            self.reports.insert(observer, ReceivedReport { failures, received_at: now });
         }
     }
 
     /// Returns the condition, or `None` if nothing has been tested.
     pub fn evaluate(&mut self, failing: &Failing, now: Instant) -> Option<HostCondition> {
-        self.reports.retain(|_, (_, at)| now < *at + REPORT_LIFETIME);
+        self.reports.retain(|_, report| now < report.received_at + REPORT_LIFETIME);
         let causes = self.causes(failing);
-        let Some(cause) = causes.iter().find(|cause| cause.message == self.message).or(causes.first()) else {
-            let message = "probes of Services through this node pass";
-            return (self.has_passed)
-                .then(|| conditions::without_fix(SERVICE_PATH, HostConditionState::Ok, "ProbesPass", message));
+        let Some(first) = causes.first() else {
+            return self.without_failures();
         };
+
+        // The condition describes one cause, and names the Services of all.
+        let described_before = causes.iter().find(|cause| cause.message == self.message);
+        let cause = described_before.unwrap_or(first);
         self.message.clone_from(&cause.message);
-        let NamespacedName { namespace, name } = &cause.service;
-        let suspects = match cause.reason {
-            "EndpointsUnreachable" => "the endpoints' hosts, and the routes and firewalls on the way to them",
-            _ => {
+        let condition = conditions::failing(SERVICE_PATH, cause.reason.label(), &cause.message, &cause.fix());
+        let services: BTreeSet<&NamespacedName> = causes.iter().map(|cause| &cause.service).collect();
+        Some(conditions::affecting(condition, services))
+    }
+
+    fn without_failures(&self) -> Option<HostCondition> {
+        // Success is claimed only after a real packet has passed.
+        if !self.has_passed {
+            return None;
+        }
+        let message = "probes of Services through this node pass";
+        Some(conditions::without_fix(SERVICE_PATH, HostConditionState::Ok, "ProbesPass", message))
+    }
+
+    /// Returns this node's own findings, and then those of its observers.
+    fn causes(&self, failing: &Failing) -> Vec<Cause> {
+        let mut causes = Vec::new();
+        for (key, fault) in failing.certain() {
+            // Failures in the other scopes count against other nodes.
+            if key.scope == Scope::Own {
+                causes.push(Cause::own(key, fault));
+            }
+        }
+        for (observer, report) in &self.reports {
+            for failure in &report.failures {
+                causes.push(Cause::reported(observer, failure));
+            }
+        }
+        causes
+    }
+}
+
+impl Cause {
+    fn own(key: &Key, fault: &Fault) -> Self {
+        let Key { service, address, .. } = key;
+        let reason = match fault.verdict {
+            Verdict::EndpointsUnreachable => Reason::EndpointsUnreachable,
+            _ => Reason::ProbesFail,
+        };
+        let message = format!("from this node to ClusterIP {address} of Service {service}: {}", fault.message);
+        Self { service: service.clone(), reason, message }
+    }
+
+    fn reported(observer: &str, failure: &PathResult) -> Self {
+        let PathResult { service, address, message, .. } = failure;
+        let kind = match failure.kind() {
+            PathKind::LoadBalancer => "LoadBalancer address",
+            _ => "NodePort",
+        };
+        Self {
+            service: NamespacedName::parse(service),
+            reason: Reason::PeerProbesFail,
+            message: format!("from node {observer} to {kind} {address} of Service {service}: {message}"),
+        }
+    }
+
+    /// Returns the advice to the operator.
+    fn fix(&self) -> String {
+        let NamespacedName { namespace, name } = &self.service;
+        let suspects = match self.reason {
+            Reason::EndpointsUnreachable => "the endpoints' hosts, and the routes and firewalls on the way to them",
+            Reason::ProbesFail | Reason::PeerProbesFail => {
                 "what drops the packets on this host or its network: `nft list ruleset`, `tc filter`, routes, rp_filter"
             }
         };
-        let fix = format!("run `fairlead why {name} -n {namespace}`, and examine {suspects}");
-        let services: BTreeSet<&NamespacedName> = causes.iter().map(|cause| &cause.service).collect();
-        Some(conditions::affecting(conditions::failing(SERVICE_PATH, cause.reason, &cause.message, &fix), services))
+        format!("run `fairlead why {name} -n {namespace}`, and examine {suspects}")
     }
+}
 
-    fn causes(&self, failing: &Failing) -> Vec<Cause> {
-        let own = failing.certain().filter(|(key, _)| key.scope == Scope::Own).map(|(key, fault)| Cause {
-            service: key.service.clone(),
-            reason: if fault.verdict == Verdict::EndpointsUnreachable { "EndpointsUnreachable" } else { "ProbesFail" },
-            message: format!(
-                "from this node to ClusterIP {} of Service {}: {}",
-                key.address, key.service, fault.message
-            ),
-        });
-        let reported = self.reports.iter().flat_map(|(observer, (failures, _))| {
-            failures.iter().map(move |failure| {
-                let kind = if failure.kind() == PathKind::LoadBalancer { "LoadBalancer address" } else { "NodePort" };
-                let PathResult { service, address, message, .. } = failure;
-                Cause {
-                    service: NamespacedName::parse(service),
-                    reason: "PeerProbesFail",
-                    message: format!("from node {observer} to {kind} {address} of Service {service}: {message}"),
-                }
-            })
-        });
-        own.chain(reported).collect()
+impl Reason {
+    /// Returns the reason as the condition has it.
+    fn label(self) -> &'static str {
+        match self {
+            Self::ProbesFail => "ProbesFail",
+            Self::EndpointsUnreachable => "EndpointsUnreachable",
+            Self::PeerProbesFail => "PeerProbesFail",
+        }
     }
 }
 

@@ -7,19 +7,25 @@ use crate::packet::{Mac, format_mac};
 use std::net::IpAddr;
 use std::ops::Add;
 
-/// The size of a usual burst to several endpoints, and of one that measures loss.
+/// The size of a burst whose probes all go to the same endpoint.
+const SINGLE_ENDPOINT_BURST: usize = 4;
+/// The size of a usual burst to several endpoints.
 pub(super) const SMALL_BURST: usize = 16;
+/// The size of a burst that measures loss.
 pub(super) const LARGE_BURST: usize = 64;
 /// Packet loss rarely fails a probe, and next to never this many of a burst.
 const CERTAIN_FAILURES: usize = 3;
 /// A small burst with this many lost first SYNs calls for a large one.
 const SUSPICIOUS_LOSSES: usize = 3;
-/// The shares of lost first SYNs, in percent, at which a path is suspected and has failed. A loss of 2% on each of the
-/// eight links there and back comes to 15%.
-const SUSPECTED_LOSS: usize = 25;
-const FAILED_LOSS: usize = 40;
+/// The share of lost first SYNs at which a path is suspected. A loss of 2% on each of the eight links there and back
+/// comes to 15%.
+const SUSPECTED_LOSS_PERCENT: usize = 25;
+/// The share of lost first SYNs at which a path has failed.
+const FAILED_LOSS_PERCENT: usize = 40;
+/// Up to this multiple of the controls' loss, a path's loss is put down to the network.
+const NETWORK_LOSS_FACTOR: usize = 3;
 
-/// How a probe failed.
+/// How a probe failed. Of several failures, a [`Tally`] keeps the one that comes last here.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Failure {
     /// With a TCP reset.
@@ -51,8 +57,10 @@ pub(super) struct Backends {
     pub are_sticky: bool,
 }
 
+/// Whose fault it is that probes through a path fail.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
+    /// The endpoints do not explain it.
     PathFailed,
     /// Failing endpoints may explain it, but not for long.
     Suspected,
@@ -92,19 +100,28 @@ impl Tally {
         Self { failed, failure: Some(failure), ..Self::default() }
     }
 
-    /// Returns the share of probes whose first SYN was not accepted, in percent.
-    fn loss(self) -> usize {
-        (self.failed + self.retried) * 100 / (self.accepted + self.failed).max(1)
+    fn sent(self) -> usize {
+        self.accepted + self.failed
+    }
+
+    /// Returns the share of probes whose first SYN was not accepted.
+    fn loss_percent(self) -> usize {
+        let lost = self.failed + self.retried;
+        lost * 100 / self.sent().max(1)
     }
 
     /// Returns whether more probes have failed than packet loss explains.
     pub fn has_certain_failures(self) -> bool {
-        self.failed >= CERTAIN_FAILURES + (self.accepted + self.failed) / LARGE_BURST
+        // Loss has more chances in a large burst, which therefore needs one more failure.
+        let allowance = self.sent() / LARGE_BURST;
+        self.failed >= CERTAIN_FAILURES + allowance
     }
 
     /// Returns whether a small burst gives reason to look closer.
     pub fn is_suspicious(self, backends: Backends) -> bool {
-        self.failed > 0 || (backends.are_chosen_anew() && self.retried >= SUSPICIOUS_LOSSES)
+        // A repeated SYN can hide a fault only if it may go to another endpoint.
+        let may_hide_failures = backends.are_chosen_anew() && self.retried >= SUSPICIOUS_LOSSES;
+        self.failed > 0 || may_hide_failures
     }
 }
 
@@ -124,7 +141,7 @@ impl Add for Tally {
 impl Backends {
     /// Returns the size of a burst that is very likely to reach each of a few endpoints.
     pub fn burst_size(self) -> usize {
-        if self.are_chosen_anew() { SMALL_BURST } else { 4 }
+        if self.are_chosen_anew() { SMALL_BURST } else { SINGLE_ENDPOINT_BURST }
     }
 
     /// Returns whether two SYNs may go to different endpoints.
@@ -134,6 +151,7 @@ impl Backends {
 }
 
 impl Failure {
+    /// Completes a sentence that begins with "connections".
     fn describe(self) -> &'static str {
         match self {
             Self::Refused => "are refused",
@@ -145,59 +163,96 @@ impl Failure {
 
 /// Judges a burst that was sent after ejection has had time to act. `by_endpoint` has the controls of each endpoint.
 pub(super) fn judge(path: Tally, by_endpoint: &[Tally], backends: Backends) -> Finding {
-    let as_one = |tally: &Tally| match tally.failure {
-        Some(failure) if tally.accepted == 0 => Tally::failed(1, failure),
-        _ => Tally::accepted(1),
+    let endpoints = count_endpoints(by_endpoint);
+    if path.has_certain_failures()
+        && let Some(failure) = path.failure
+    {
+        let verdict = blame(path, endpoints, backends);
+        return Finding::Failed(Fault::of_burst(verdict, failure.describe(), path, endpoints));
+    }
+    let Some(verdict) = blame_loss(path, by_endpoint, backends) else {
+        return Finding::Passed;
     };
-    let controls = by_endpoint.iter().map(as_one).fold(Tally::default(), Add::add);
-    let (verdict, how) = match path.failure.filter(|_| path.has_certain_failures()) {
-        Some(failure) => (Some(blame(path, controls, backends)), failure.describe()),
-        None => (blame_loss(path, by_endpoint, backends), "succeed only after their SYN is repeated"),
-    };
-    let Some(verdict) = verdict else { return Finding::Passed };
-    let share = if path.accepted == 0 { "connections" } else { "some connections" };
-    let direct = match controls.failure {
-        None => "although the endpoints accept direct ones".to_owned(),
-        Some(failure) if controls.accepted == 0 => format!("and direct ones to the endpoints {}", failure.describe()),
-        Some(failure) => format!("and direct ones to some endpoints {}", failure.describe()),
-    };
-    Finding::Failed(Fault {
-        verdict,
-        is_total: path.accepted == 0,
-        has_failing_endpoint: controls.failed > 0,
-        message: format!("{share} {how}, {direct}"),
-    })
+    Finding::Failed(Fault::of_burst(verdict, "succeed only after their SYN is repeated", path, endpoints))
 }
 
-fn blame(path: Tally, controls: Tally, backends: Backends) -> Verdict {
+/// Returns a tally in which each endpoint counts once: as failed if all of its controls failed, otherwise as accepted.
+fn count_endpoints(by_endpoint: &[Tally]) -> Tally {
+    let mut endpoints = Tally::default();
+    for controls in by_endpoint {
+        let endpoint = match controls.failure {
+            Some(failure) if controls.accepted == 0 => Tally::failed(1, failure),
+            _ => Tally::accepted(1),
+        };
+        endpoints = endpoints + endpoint;
+    }
+    endpoints
+}
+
+/// Finds the cause of failures that packet loss does not explain. `endpoints` is from [`count_endpoints`].
+fn blame(path: Tally, endpoints: Tally, backends: Backends) -> Verdict {
+    if endpoints.accepted == 0 {
+        match endpoints.failure {
+            // A reset shows that this node reaches the endpoint's host.
+            Some(Failure::Refused) => return Verdict::EndpointsFailed,
+            Some(Failure::Rejected | Failure::Timeout) => return Verdict::EndpointsUnreachable,
+            None => {}
+        }
+    }
+
     let is_spread = !backends.are_sticky;
-    let were_all_controlled = controls.accepted >= backends.count;
-    // The failing endpoints are unlikely to have got every probe.
-    let exceeds_endpoints = is_spread && path.accepted == 0 && controls.accepted >= controls.failed;
-    match controls.failure {
-        Some(Failure::Refused) if controls.accepted == 0 => Verdict::EndpointsFailed,
-        Some(_) if controls.accepted == 0 => Verdict::EndpointsUnreachable,
-        None if were_all_controlled || (is_spread && path.failed > path.accepted) => Verdict::PathFailed,
-        _ if exceeds_endpoints && backends.are_ejected => Verdict::PathFailed,
-        _ if exceeds_endpoints || backends.are_ejected => Verdict::Suspected,
-        _ => Verdict::EndpointsFailed,
+    if endpoints.failure.is_none() {
+        // A large Service has endpoints without a control. They could explain some failures, but hardly a majority.
+        let were_all_controlled = endpoints.accepted >= backends.count;
+        let have_most_failed = is_spread && path.failed > path.accepted;
+        if were_all_controlled || have_most_failed {
+            return Verdict::PathFailed;
+        }
+    }
+
+    // With at most half of the endpoints failing, those are unlikely to have got every probe.
+    let exceeds_endpoints = is_spread && path.accepted == 0 && endpoints.accepted >= endpoints.failed;
+    // Ejection should have taken failing endpoints out of the path by now, so it is a second sign against the path.
+    if exceeds_endpoints && backends.are_ejected {
+        Verdict::PathFailed
+    } else if exceeds_endpoints || backends.are_ejected {
+        Verdict::Suspected
+    } else {
+        Verdict::EndpointsFailed
     }
 }
 
-/// Returns `None` if the loss is small, or if it is the network's.
+/// Finds the cause of lost first SYNs. Returns `None` if the loss is small, or if it is the network's.
 fn blame_loss(path: Tally, by_endpoint: &[Tally], backends: Backends) -> Option<Verdict> {
-    let has_dead = by_endpoint.iter().any(|tally| tally.accepted == 0);
-    let direct_loss =
-        by_endpoint.iter().filter(|tally| tally.accepted > 0).map(|tally| tally.loss()).max().unwrap_or(0);
-    if !backends.are_chosen_anew() || path.loss() < SUSPECTED_LOSS || path.loss() <= 3 * direct_loss {
-        None
-    } else if has_dead && !backends.are_ejected {
-        Some(Verdict::EndpointsFailed)
-    } else if has_dead || direct_loss > 0 || path.loss() < FAILED_LOSS {
-        Some(Verdict::Suspected)
-    } else {
-        Some(Verdict::PathFailed)
+    // If the repeated SYN went to the same endpoint, the path works and the first was simply lost.
+    if !backends.are_chosen_anew() {
+        return None;
     }
+
+    // The controls of live endpoints show what the network loses by itself.
+    let mut has_dead_endpoint = false;
+    let mut direct_loss = 0;
+    for controls in by_endpoint {
+        if controls.accepted == 0 {
+            has_dead_endpoint = true;
+        } else {
+            direct_loss = direct_loss.max(controls.loss_percent());
+        }
+    }
+
+    let loss = path.loss_percent();
+    if loss < SUSPECTED_LOSS_PERCENT || loss <= NETWORK_LOSS_FACTOR * direct_loss {
+        return None;
+    }
+    // Without ejection, a dead endpoint keeps getting its share of the SYNs.
+    if has_dead_endpoint && !backends.are_ejected {
+        return Some(Verdict::EndpointsFailed);
+    }
+    let has_other_explanation = has_dead_endpoint || direct_loss > 0;
+    if has_other_explanation || loss < FAILED_LOSS_PERCENT {
+        return Some(Verdict::Suspected);
+    }
+    Some(Verdict::PathFailed)
 }
 
 impl Fault {
@@ -208,8 +263,7 @@ impl Fault {
 
     /// Two hosts answer for the address.
     pub fn contested(first: Mac, second: Mac) -> Self {
-        let [first, second] = [first, second].map(format_mac);
-        Self::of_address(format!("two hosts answer for the address: {first} and {second}"))
+        Self::of_address(format!("two hosts answer for the address: {} and {}", format_mac(first), format_mac(second)))
     }
 
     /// Packets of this size vanish on their way to an endpoint.
@@ -220,8 +274,28 @@ impl Fault {
         ))
     }
 
+    /// A fault that needs no controls, because no endpoint can cause it.
     fn of_address(message: String) -> Self {
         Self { verdict: Verdict::PathFailed, is_total: true, has_failing_endpoint: false, message }
+    }
+
+    /// `symptom` completes a sentence that begins with "connections". `endpoints` is from [`count_endpoints`].
+    fn of_burst(verdict: Verdict, symptom: &str, path: Tally, endpoints: Tally) -> Self {
+        let is_total = path.accepted == 0;
+        let subject = if is_total { "connections" } else { "some connections" };
+        let comparison = match endpoints.failure {
+            None => "although the endpoints accept direct ones".to_owned(),
+            Some(failure) if endpoints.accepted == 0 => {
+                format!("and direct ones to the endpoints {}", failure.describe())
+            }
+            Some(failure) => format!("and direct ones to some endpoints {}", failure.describe()),
+        };
+        Self {
+            verdict,
+            is_total,
+            has_failing_endpoint: endpoints.failed > 0,
+            message: format!("{subject} {symptom}, {comparison}"),
+        }
     }
 }
 
