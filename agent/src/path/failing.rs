@@ -7,91 +7,144 @@ use std::collections::BTreeMap;
 use std::mem::discriminant;
 use std::time::{Duration, Instant};
 
-/// Maximum number of failing paths in one scope, and in all scopes of one kind.
+/// Maximum number of failing paths in one scope.
 const MAX_PER_SCOPE: usize = 8;
+/// Maximum number of failing paths in all scopes of one kind, such as those of all peers.
 const MAX_PER_KIND: usize = 32;
-/// A failure is tested again after this long. It is less than the interval of the rounds that do so.
+/// A failure is tested again after this long. It is a little less than the monitor's round, so every round does so.
 const RETEST_AFTER: Duration = Duration::from_millis(900);
-/// A failure is forgotten if no test has confirmed it for this long.
+/// The same for a failure that is not certain yet, and on which a takeover waits. Half as long, because it is urgent.
+const URGENT_RETEST_AFTER: Duration = Duration::from_millis(450);
+/// A failure is forgotten if no test has confirmed it for this long, which leaves time for several tests.
 const MAX_UNCONFIRMED: Duration = Duration::from_secs(6);
 /// A total failure is checked with a single probe, and with a burst only in one of this many tests.
 const TESTS_PER_BURST: u32 = 8;
 /// A node that is not among the next in name order is left to those before it after this long. Otherwise every node of
 /// the cluster would come to probe one that stays broken.
 const MAX_DISTANT_AGE: Duration = Duration::from_secs(30);
-/// A report is repeated after this long, which is every second round.
+/// A report is repeated after this long. It is a little less than two of the monitor's rounds, so every second does so.
 const REPEAT_AFTER: Duration = Duration::from_millis(1_900);
 
 #[derive(Debug, Default)]
 pub(super) struct Failing {
     paths: BTreeMap<Key, Entry>,
-    /// The last report about each node, and when it was sent.
-    reported: BTreeMap<String, (Vec<PathResult>, Instant)>,
+    /// The last report about each node, unless it was empty.
+    reported: BTreeMap<String, SentReport>,
 }
 
+/// A path whose last conclusive test has failed.
 #[derive(Debug)]
 struct Entry {
+    /// What that test has found.
     last: Fault,
-    /// The number of tests in a row that have failed.
+    /// The number of tests in a row that have failed in the same way.
     streak: u32,
     /// The fault once it is certain. Its message stays, because each change of a condition is a write.
     certain: Option<Fault>,
+    /// When the first failed test began.
     since: Instant,
+    /// When the last failed test began.
     tested_at: Instant,
+}
+
+#[derive(Debug)]
+struct SentReport {
+    failures: Vec<PathResult>,
+    sent_at: Instant,
+}
+
+/// A failing path that is due for another test.
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Retest {
+    pub key: Key,
+    /// The fault that stands if a single probe fails. `None` asks for a burst with controls.
+    pub standing: Option<Fault>,
 }
 
 /// Returns how many tests in a row must end in `verdict`, or `None` if it is not the fault of a node.
 fn tests_needed(scope: &Scope, verdict: Verdict) -> Option<u32> {
-    match (scope, verdict) {
-        (Scope::Peer(_), Verdict::PathFailed) | (Scope::Own, Verdict::EndpointsUnreachable) => Some(2),
-        (_, Verdict::PathFailed) => Some(1),
-        (_, Verdict::Suspected) => Some(3),
-        (_, Verdict::EndpointsFailed | Verdict::EndpointsUnreachable) => None,
+    match (verdict, scope) {
+        (Verdict::PathFailed, Scope::Own | Scope::Takeover(_)) => Some(1),
+        (Verdict::PathFailed, Scope::Peer(_)) => Some(2),
+        (Verdict::Suspected, _) => Some(3),
+        // The controls leave from this node, so their failure can count against no other.
+        (Verdict::EndpointsUnreachable, Scope::Own) => Some(2),
+        (Verdict::EndpointsUnreachable, Scope::Peer(_) | Scope::Takeover(_)) => None,
+        (Verdict::EndpointsFailed, _) => None,
     }
+}
+
+fn is_unreachable(fault: &Fault) -> bool {
+    fault.verdict == Verdict::EndpointsUnreachable
+}
+
+/// Unreachable endpoints and a broken path are different faults, so the one does not confirm the other.
+fn is_same_kind(first: &Fault, second: &Fault) -> bool {
+    is_unreachable(first) == is_unreachable(second)
 }
 
 impl Failing {
     /// Records a test that began at `tested_at`. Returns whether it shows a failure for certain.
     pub fn record(&mut self, key: &Key, finding: &Finding, tested_at: Instant) -> bool {
         let fault = match finding {
+            Finding::Failed(fault) => fault,
+            Finding::Passed => {
+                self.forget(key);
+                return false;
+            }
+            // It neither confirms nor refutes what is known.
             Finding::NotTested(_) => return false,
-            Finding::Passed => None,
-            Finding::Failed(fault) => Some(fault).zip(tests_needed(&key.scope, fault.verdict)),
         };
-        let old = self.paths.remove(key);
-        let Some((fault, needed)) = fault else { return false };
-        let is_unreachable = |fault: &Fault| fault.verdict == Verdict::EndpointsUnreachable;
-        let (streak, certain, since) = match old {
-            Some(old) if is_unreachable(&old.last) == is_unreachable(fault) => (old.streak, old.certain, old.since),
-            Some(old) => (0, old.certain, old.since),
-            None => (0, None, tested_at),
+        let Some(needed) = tests_needed(&key.scope, fault.verdict) else {
+            self.forget(key);
+            return false;
         };
-        let streak = streak.saturating_add(1);
-        let is_certain = streak >= needed;
-        let certain = match certain {
-            Some(old) if !is_certain || is_unreachable(&old) == is_unreachable(fault) => Some(old),
-            _ => is_certain.then(|| fault.clone()),
-        };
-        if self.make_room(&key.scope, is_unreachable(fault)) {
-            self.paths.insert(key.clone(), Entry { last: fault.clone(), streak, certain, since, tested_at });
+
+        let mut entry = Entry { last: fault.clone(), streak: 1, certain: None, since: tested_at, tested_at };
+        // Taking the old entry out also leaves room for the new one.
+        if let Some(old) = self.paths.remove(key) {
+            if is_same_kind(&old.last, fault) {
+                entry.streak = old.streak.saturating_add(1);
+            }
+            entry.certain = old.certain;
+            entry.since = old.since;
+        }
+
+        let is_certain = entry.streak >= needed;
+        // A certain fault is replaced only by a certain one of the other kind.
+        let is_known = entry.certain.as_ref().is_some_and(|known| is_same_kind(known, fault));
+        if is_certain && !is_known {
+            entry.certain = Some(fault.clone());
+        }
+        if self.make_room(&key.scope, fault) {
+            self.paths.insert(key.clone(), entry);
         }
         is_certain
     }
 
-    /// Dead endpoints must not hide a broken path, so they give way to it.
-    fn make_room(&mut self, scope: &Scope, is_unreachable: bool) -> bool {
-        let in_scope = || self.paths.iter().filter(|(key, _)| key.scope == *scope);
+    /// Returns whether `fault` can be followed in `scope`, and forgets a lesser one for it if necessary.
+    fn make_room(&mut self, scope: &Scope, fault: &Fault) -> bool {
         if !self.is_full(scope) {
-            return self.paths.keys().filter(|key| discriminant(&key.scope) == discriminant(scope)).count()
-                < MAX_PER_KIND;
+            let of_kind = self.paths.keys().filter(|key| discriminant(&key.scope) == discriminant(scope));
+            return of_kind.count() < MAX_PER_KIND;
         }
-        let weaker =
-            in_scope().find(|(_, entry)| !is_unreachable && entry.last.verdict == Verdict::EndpointsUnreachable);
-        weaker.map(|(key, _)| key.clone()).is_some_and(|key| self.paths.remove(&key).is_some())
+        // Dead endpoints must not hide a broken path, so they give way to it.
+        if is_unreachable(fault) {
+            return false;
+        }
+        let lesser = self.paths.iter().find(|(key, entry)| key.scope == *scope && is_unreachable(&entry.last));
+        let Some((key, _)) = lesser else {
+            return false;
+        };
+        let key = key.clone();
+        self.forget(&key);
+        true
     }
 
+    /// Returns whether `scope` has as many failing paths as are followed.
     pub fn is_full(&self, scope: &Scope) -> bool {
-        self.paths.keys().filter(|key| key.scope == *scope).count() >= MAX_PER_SCOPE
+        let in_scope = self.paths.keys().filter(|key| key.scope == *scope);
+        in_scope.count() >= MAX_PER_SCOPE
     }
 
     pub fn forget(&mut self, key: &Key) {
@@ -101,11 +154,14 @@ impl Failing {
     /// Forgets what is outdated. `near` are the next nodes in name order.
     pub fn expire(&mut self, near: &[String], now: Instant) {
         self.paths.retain(|key, entry| {
+            let is_unconfirmed = now >= entry.tested_at + MAX_UNCONFIRMED;
             let is_distant = matches!(&key.scope, Scope::Peer(node) if !near.contains(node));
-            now < entry.tested_at + MAX_UNCONFIRMED && !(is_distant && now >= entry.since + MAX_DISTANT_AGE)
+            let is_left_to_others = is_distant && now >= entry.since + MAX_DISTANT_AGE;
+            !is_unconfirmed && !is_left_to_others
         });
     }
 
+    /// Returns whether a path has failed, for certain or not.
     pub fn contains(&self, key: &Key) -> bool {
         self.paths.contains_key(key)
     }
@@ -119,42 +175,83 @@ impl Failing {
         self.certain().any(|(key, _)| key.scope == *scope)
     }
 
-    /// Returns the paths to test again, each with the fault that stands if a single probe fails.
-    pub fn due(&self, now: Instant) -> Vec<(Key, Option<Fault>)> {
-        let due = self.paths.iter().filter_map(|(key, entry)| {
-            // A takeover is urgent until it is certain, and always needs fresh controls.
-            let is_takeover = matches!(key.scope, Scope::Takeover(_));
-            let wait = if is_takeover && entry.certain.is_none() { RETEST_AFTER / 2 } else { RETEST_AFTER };
-            let stands = !is_takeover && entry.certain.is_some() && entry.last.is_total;
-            let standing = (stands && entry.streak % TESTS_PER_BURST != 0).then(|| entry.last.clone());
-            (now >= entry.tested_at + wait).then(|| (key.clone(), standing))
-        });
-        due.collect()
+    /// Returns the failures that are certain.
+    pub fn certain(&self) -> impl Iterator<Item = (&Key, &Fault)> {
+        self.paths.iter().filter_map(|(key, entry)| {
+            let fault = entry.certain.as_ref()?;
+            Some((key, fault))
+        })
     }
 
-    pub fn certain(&self) -> impl Iterator<Item = (&Key, &Fault)> {
-        self.paths.iter().filter_map(|(key, entry)| Some((key, entry.certain.as_ref()?)))
+    /// Returns the paths to test again.
+    pub fn due(&self, now: Instant) -> Vec<Retest> {
+        let mut due = Vec::new();
+        for (key, entry) in &self.paths {
+            let is_urgent = key.scope.is_takeover() && entry.certain.is_none();
+            let wait = if is_urgent { URGENT_RETEST_AFTER } else { RETEST_AFTER };
+            if now >= entry.tested_at + wait {
+                due.push(Retest { key: key.clone(), standing: entry.standing_fault(&key.scope) });
+            }
+        }
+        due
     }
 
     /// Returns the reports that are new or due again, and an empty one for each node that has recovered.
     pub fn take_reports(&mut self, now: Instant) -> Vec<PathReport> {
-        let mut current: BTreeMap<String, Vec<PathResult>> =
-            self.reported.keys().map(|node| (node.clone(), Vec::new())).collect();
+        let mut by_node = self.failures_by_peer();
+        // A node that has recovered is told so, and need not wait for the last report to expire.
+        for node in self.reported.keys() {
+            by_node.entry(node.clone()).or_default();
+        }
+
+        let mut reports = Vec::new();
+        for (node, failures) in by_node {
+            if let Some(last) = self.reported.get(&node)
+                && last.failures == failures
+                && now < last.sent_at + REPEAT_AFTER
+            {
+                continue;
+            }
+            if failures.is_empty() {
+                self.reported.remove(&node);
+            } else {
+                self.reported.insert(node.clone(), SentReport { failures: failures.clone(), sent_at: now });
+            }
+            // The server fills in the observer.
+            reports.push(PathReport { node, failures, observer: String::new() });
+        }
+        reports
+    }
+
+    /// Returns the certain failures of other nodes' paths.
+    fn failures_by_peer(&self) -> BTreeMap<String, Vec<PathResult>> {
+        let mut by_node: BTreeMap<String, Vec<PathResult>> = BTreeMap::new();
         for (key, fault) in self.certain() {
             if let Scope::Peer(node) = &key.scope {
-                current.entry(node.clone()).or_default().push(key.result(
-                    node,
-                    PathOutcome::PathFailed,
-                    &fault.message,
-                ));
+                let result = key.result(node, PathOutcome::PathFailed, &fault.message);
+                by_node.entry(node.clone()).or_default().push(result);
             }
         }
-        current.retain(|node, failures| {
-            self.reported.get(node).is_none_or(|(sent, at)| sent != failures || now >= *at + REPEAT_AFTER)
-        });
-        self.reported.extend(current.iter().map(|(node, failures)| (node.clone(), (failures.clone(), now))));
-        self.reported.retain(|_, (failures, _)| !failures.is_empty());
-        current.into_iter().map(|(node, failures)| PathReport { node, failures, observer: String::new() }).collect()
+        by_node
+    }
+}
+
+impl Entry {
+    /// Returns the fault if a single probe can confirm it in the next test.
+    fn standing_fault(&self, scope: &Scope) -> Option<Fault> {
+        // A takeover always needs fresh controls.
+        if scope.is_takeover() {
+            return None;
+        }
+        // One probe says little about a fault that only some connections meet.
+        if self.certain.is_none() || !self.last.is_total {
+            return None;
+        }
+        // Only controls notice that the endpoints have become the cause.
+        if self.streak.is_multiple_of(TESTS_PER_BURST) {
+            return None;
+        }
+        Some(self.last.clone())
     }
 }
 
@@ -212,7 +309,7 @@ mod tests {
         for now in (0..32).map(|second| start + SECOND * second) {
             failing.record(&key, &failed(Verdict::PathFailed), now);
             assert_eq!(failing.due(now), []);
-            bursts += usize::from(failing.due(now + SECOND)[0].1.is_none());
+            bursts += usize::from(failing.due(now + SECOND)[0].standing.is_none());
             failing.expire(&["n2".into()], now);
         }
         assert_eq!((bursts, failing.contains(&key)), (5, true));

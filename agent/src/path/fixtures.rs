@@ -1,10 +1,11 @@
 //! Services and addresses for the unit tests.
 
+use super::catalog::Catalog;
 use super::target::{Key, Scope};
 use crate::announce::watched::WatchedAddress;
 use fairlead_proto::model::assignment;
 use fairlead_proto::v1::{AddressAssignment, Endpoint, EndpointPort, PathKind, ServiceItem, ServicePort};
-use fairlead_proto::view::{NamespacedName, ServiceView};
+use fairlead_proto::view::{NamespacedName, NodeView, ServiceView, ViewChanges};
 
 pub fn name(name: &str) -> NamespacedName {
     NamespacedName::new("default", name)
@@ -44,4 +45,14 @@ pub fn service(item: &ServiceItem) -> ServiceView {
         ..Endpoint::default()
     };
     ServiceView::new(item, [1, 2].map(endpoint).into_iter().collect())
+}
+
+/// A view at revision 1 with the LoadBalancer Service `web` and a thousand others.
+pub fn indexed() -> (NodeView, Catalog) {
+    let (mut view, mut catalog) = (NodeView::default(), Catalog::default());
+    view.revision = 1;
+    view.services = (0..1_000).map(|number| (name(&format!("s{number:03}")), ServiceView::default())).collect();
+    view.services.insert(name("web"), service(&load_balancer(assigned(200, "n2"))));
+    catalog.update(&view, &ViewChanges { all: true, ..ViewChanges::default() }, 0);
+    (view, catalog)
 }

@@ -3,10 +3,12 @@
 //! The probes are SYNs padded with data, which the endpoint discards. They are as large as the segments of a real
 //! connection, so a clamped maximum segment size and a path MTU that the host has learned cause no failure.
 
-use super::handshake::{self, Channel, Stack};
+use super::channel::{Channel, Stack};
+use super::handshake;
 use super::segment::{Flow, Reply};
 use super::verdict::{Failure, Fault, Finding, Tally};
 use super::wire::Wire;
+use crate::packet::{ip, tcp};
 use std::cell::Cell;
 use std::io;
 use std::net::SocketAddr;
@@ -15,7 +17,7 @@ use std::net::SocketAddr;
 const SMALL_DATA_BYTES: usize = 8;
 /// The size of a jumbo frame. Only loopback interfaces take much more.
 const MAX_PACKET_BYTES: usize = 9_000;
-const TCP_HEADER_BYTES: usize = 20;
+/// The number of probes of each size.
 const PROBES: usize = 2;
 
 /// Pads each SYN, and notes the maximum segment size in the replies.
@@ -23,17 +25,21 @@ struct Padded<'a> {
     stack: Stack,
     /// The size of each segment, with its header.
     segment_bytes: usize,
+    /// The last maximum segment size that a reply has named. It is borrowed, because the burst consumes the channel.
     announced: &'a Cell<Option<u16>>,
 }
 
 impl Channel for Padded<'_> {
     fn send(&self, flow: Flow, segment: &[u8]) -> io::Result<()> {
-        self.stack.send(flow, &flow.pad(segment, self.segment_bytes))
+        let padded = flow.pad(segment, self.segment_bytes);
+        self.stack.send(flow, &padded)
     }
 
     async fn receive(&mut self) -> io::Result<Reply> {
         let reply = self.stack.receive().await?;
-        self.announced.set(reply.max_segment_size.or(self.announced.get()));
+        if reply.max_segment_size.is_some() {
+            self.announced.set(reply.max_segment_size);
+        }
         Ok(reply)
     }
 
@@ -42,32 +48,69 @@ impl Channel for Padded<'_> {
     }
 }
 
-/// Fails if small probes reach `endpoint` before and after full-size ones that vanish.
-pub(super) async fn test(wire: &Wire, endpoint: SocketAddr) -> Finding {
-    let unanswered = || Finding::NotTested("an endpoint accepts no SYN with data".to_owned());
-    try_sizes(wire, endpoint).await.unwrap_or_else(unanswered)
+/// What a burst of padded probes has shown.
+struct Outcome {
+    tally: Tally,
+    /// The size of a connection's largest segments, with their header. `None` if no reply named its limit.
+    full_segment_bytes: Option<usize>,
 }
 
-async fn try_sizes(wire: &Wire, endpoint: SocketAddr) -> Option<Finding> {
-    let ip_header = if endpoint.is_ipv4() { 20 } else { 40 };
-    let send = async |segment_bytes: usize| {
-        let (sequence, announced) = (wire.next_sequence(), Cell::new(None));
-        let stack = Stack::open(endpoint.ip(), sequence).ok()??;
-        let (source, mtu) = (stack.source, stack.mtu().ok()?);
-        let channel = Padded { stack, segment_bytes, announced: &announced };
-        let tally = handshake::probe(channel, (source, endpoint), sequence, PROBES).await.ok()?;
-        Some((tally, announced.get().map(|size| full_segment_bytes(mtu.saturating_sub(ip_header), size))))
-    };
-    let measure = async || send(TCP_HEADER_BYTES + SMALL_DATA_BYTES).await?.1;
-    let segment_bytes = measure().await?.min(MAX_PACKET_BYTES - ip_header);
-    let is_lost = send(segment_bytes).await?.0 == Tally::failed(PROBES, Failure::Timeout);
-    Some(match is_lost && measure().await? >= segment_bytes {
-        true => Finding::Failed(Fault::black_hole(endpoint.ip(), ip_header + segment_bytes)),
-        false => Finding::Passed,
+/// Fails if small probes reach `endpoint` before and after full-size ones that vanish.
+pub(super) async fn test(wire: &Wire, endpoint: SocketAddr) -> Finding {
+    match compare_sizes(wire, endpoint).await {
+        Some(finding) => finding,
+        None => Finding::NotTested("an endpoint accepts no SYN with data".to_owned()),
+    }
+}
+
+/// Returns `None` if small probes get no answer either, or if probes cannot be sent.
+async fn compare_sizes(wire: &Wire, endpoint: SocketAddr) -> Option<Finding> {
+    let ip_header_bytes = ip::header_bytes(endpoint.ip());
+    let measured_bytes = measure(wire, endpoint).await?;
+    let segment_bytes = measured_bytes.min(MAX_PACKET_BYTES - ip_header_bytes);
+
+    let full_size = send(wire, endpoint, segment_bytes).await?;
+    // A refusal or an ICMP error is an answer too, so only complete silence is suspect.
+    if full_size.tally != Tally::failed(PROBES, Failure::Timeout) {
+        return Some(Finding::Passed);
+    }
+    // The endpoint may have died meanwhile. Or the probes have taught the host a lower path MTU, which real connections
+    // use as well.
+    if measure(wire, endpoint).await? < segment_bytes {
+        return Some(Finding::Passed);
+    }
+    Some(Finding::Failed(Fault::black_hole(endpoint.ip(), ip_header_bytes + segment_bytes)))
+}
+
+/// Sends small probes, and returns the size of a connection's largest segments.
+async fn measure(wire: &Wire, endpoint: SocketAddr) -> Option<usize> {
+    let outcome = send(wire, endpoint, tcp::HEADER_BYTES + SMALL_DATA_BYTES).await?;
+    outcome.full_segment_bytes
+}
+
+/// Sends probes whose segments have this size. Returns `None` if they could not be sent.
+async fn send(wire: &Wire, endpoint: SocketAddr, segment_bytes: usize) -> Option<Outcome> {
+    try_send(wire, endpoint, segment_bytes).await.unwrap_or_else(|error| {
+        tracing::debug!(%error, %endpoint, "failed to send padded probes");
+        None
     })
 }
 
-/// Returns the size of a connection's largest segments, with their header, if an IP packet has room for `room` bytes.
-fn full_segment_bytes(room: usize, max_segment_size: u16) -> usize {
-    room.min(TCP_HEADER_BYTES + usize::from(max_segment_size))
+/// Returns `None` if the host's routes reject the endpoint.
+async fn try_send(wire: &Wire, endpoint: SocketAddr, segment_bytes: usize) -> io::Result<Option<Outcome>> {
+    let sequence = wire.next_sequence();
+    let Some(stack) = Stack::open(endpoint.ip(), sequence)? else {
+        return Ok(None);
+    };
+    let source = stack.source;
+    let allowed_by_route = stack.mtu()?.saturating_sub(ip::header_bytes(endpoint.ip()));
+
+    let announced = Cell::new(None);
+    let channel = Padded { stack, segment_bytes, announced: &announced };
+    let tally = handshake::probe(channel, source, endpoint, sequence, PROBES).await?;
+
+    // A maximum segment size counts only the data.
+    let allowed_by_endpoint = announced.get().map(|size| tcp::HEADER_BYTES + usize::from(size));
+    let full_segment_bytes = allowed_by_endpoint.map(|bytes| bytes.min(allowed_by_route));
+    Ok(Some(Outcome { tally, full_segment_bytes }))
 }

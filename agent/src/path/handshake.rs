@@ -4,199 +4,129 @@
 //! handshake if the agent were slow to close it. Each probe keeps its source port, as a client does, and a late reply
 //! to any attempt counts.
 
-use super::segment::{self, Flow, Layout, Reply};
-use super::target::Segment;
+use super::channel::{Channel, is_rejection};
+use super::segment::{Flow, Reply};
 use super::verdict::{Failure, Tally};
-use super::wire::{BURST_MASK, Received, Subscription, Topic, Wire};
-use crate::packet::Mac;
+use super::wire::BURST_MASK;
 use nix::errno::Errno;
-use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
-use socket2::{Domain, Protocol, SockRef, Socket, Type};
+use socket2::{Domain, Socket, Type};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::rc::Rc;
 use std::time::Duration;
-use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout_at};
 
 /// What each attempt adds to the sequence number. The first has its own, so a reply shows whether that SYN got through.
+///
 /// Linux repeats a SYN-ACK only once in 500 ms. A SYN with a slightly higher number makes it reset its half-open
 /// connection, so that the attempt after that starts afresh.
 const ATTEMPTS: [u32; 7] = [0, 2, 2, 4, 4, 6, 6];
+/// The wait after each attempt. It is short, so that all attempts fit into a burst.
 const ATTEMPT_INTERVAL: Duration = Duration::from_millis(60);
-/// Added to the wait after the last attempt. A burst that gets no reply takes 600 ms.
+/// Added to the wait after the last attempt, so that a burst that gets no reply takes 600 ms.
 const LAST_WAIT: Duration = Duration::from_millis(175);
-/// If a probe was answered later than the first value, the others get as much more time, up to the second.
-const SLOW_REPLY: (Duration, Duration) = (Duration::from_millis(150), Duration::from_millis(400));
+/// A probe that was answered later than this shows that the path is slow. The others then get as much more time.
+const SLOW_REPLY: Duration = Duration::from_millis(150);
+/// The limit of that extra time, with which a burst takes a second.
+const MAX_EXTRA_WAIT: Duration = Duration::from_millis(400);
 /// A last wait for replies that arrived while this thread was not running.
 const FINAL_WAIT: Duration = Duration::from_millis(5);
-/// A burst whose timers were this late in total proves no failure.
+/// A burst whose timers were this late in total proves no failure: the whole host may have stalled.
 const MAX_LATENESS: Duration = Duration::from_millis(400);
 
-/// A way to exchange segments with one address.
-pub(super) trait Channel {
-    fn send(&self, flow: Flow, segment: &[u8]) -> io::Result<()>;
-    /// Waits for a reply, or for an ICMP error. Cancel safe.
-    async fn receive(&mut self) -> io::Result<Reply>;
-    /// Makes the other side forget a handshake that it has answered.
-    fn abandon(&self, flow: Flow, sequence: u32);
-}
-
-/// A raw socket. Its segments pass the host's routes, rules and conntrack like those of any local client.
-pub(super) struct Stack {
-    socket: UdpSocket,
-    pub source: IpAddr,
-}
-
-impl Stack {
-    /// Returns `None` if the host's routes reject the destination.
-    pub fn open(destination: IpAddr, sequence: u32) -> io::Result<Option<Self>> {
-        let address = SocketAddr::new(destination, 0);
-        let socket = Socket::new(Domain::for_address(address), Type::RAW.nonblocking(), Some(Protocol::TCP))?;
-        let layout = if destination.is_ipv4() { Layout::Ipv4 } else { Layout::Tcp };
-        socket.attach_filter(&segment::reply_filter(layout, sequence, BURST_MASK))?;
-        match socket.connect(&address.into()) {
-            Err(error) if is_rejection(&error) => return Ok(None),
-            connected => connected?,
-        }
-        let socket = UdpSocket::from_std(socket.into())?;
-        Ok(Some(Self { source: socket.local_addr()?.ip(), socket }))
-    }
-
-    /// Returns the path MTU, as far as the host knows it.
-    pub fn mtu(&self) -> io::Result<usize> {
-        let mtu = if self.source.is_ipv4() { ip_mtu(&self.socket) } else { ipv6_mtu(&self.socket) };
-        Ok(usize::try_from(mtu?).unwrap_or(usize::MAX))
-    }
-}
-
-impl Channel for Stack {
-    fn send(&self, _: Flow, segment: &[u8]) -> io::Result<()> {
-        let socket = SockRef::from(&self.socket);
-        // The first call may only return an ICMP error about an earlier packet.
-        socket.send(segment).or_else(|_| socket.send(segment)).map(drop)
-    }
-
-    async fn receive(&mut self) -> io::Result<Reply> {
-        let mut buffer = [0; 128];
-        loop {
-            let length = self.socket.recv(&mut buffer).await?;
-            let reply = match self.source {
-                IpAddr::V4(_) => segment::parse_ipv4(&buffer[..length]).map(|(_, reply)| reply),
-                IpAddr::V6(_) => segment::parse_tcp(&buffer[..length]),
-            };
-            if let Some(reply) = reply {
-                return Ok(reply);
-            }
-        }
-    }
-
-    /// The kernel sends the reset, because no socket listens on the port.
-    fn abandon(&self, _: Flow, _: u32) {}
-}
-
-/// Ethernet frames to one neighbor. They bypass this host's rules, which would translate the address themselves.
-pub(super) struct Frames {
-    subscription: Subscription,
-    own: Mac,
-    next_hop: Mac,
-}
-
-impl Frames {
-    pub fn open(wire: &Rc<Wire>, segment: &Segment, next_hop: Mac, sequence: u32) -> io::Result<Self> {
-        let subscription = wire.subscribe(Topic::Replies { address: segment.address, sequence }, segment.interface)?;
-        Ok(Self { subscription, own: segment.own, next_hop })
-    }
-}
-
-impl Channel for Frames {
-    fn send(&self, flow: Flow, segment: &[u8]) -> io::Result<()> {
-        self.subscription.send(&flow.frame(self.own, self.next_hop, segment))
-    }
-
-    async fn receive(&mut self) -> io::Result<Reply> {
-        loop {
-            if let Received::Reply(reply) = self.subscription.receive().await {
-                return Ok(reply);
-            }
-        }
-    }
-
-    fn abandon(&self, flow: Flow, sequence: u32) {
-        // Without it, the half-open connection times out.
-        let _ = self.send(flow, &flow.reset(sequence));
-    }
-}
-
-/// Returns whether an error comes from the routes or a firewall, and not from a lack of resources.
-fn is_rejection(error: &io::Error) -> bool {
-    use Errno::{EACCES, ECONNREFUSED, EHOSTUNREACH, EINVAL, ENETUNREACH, EPERM};
-    // A blackhole route gives EINVAL.
-    let rejections = [EACCES, ECONNREFUSED, EHOSTUNREACH, EINVAL, ENETUNREACH, EPERM];
-    error.raw_os_error().is_some_and(|code| rejections.contains(&Errno::from_raw(code)))
-}
-
-/// Sends `count` probes, each from a port of its own.
+/// Sends `count` probes, each from a port of its own. `sequence` is the number for which `channel` was opened.
 ///
 /// # Errors
 /// Fails if the probes could not be sent, or not on time. That says nothing about the path.
 pub(super) async fn probe(
     channel: impl Channel,
-    (source, destination): (IpAddr, SocketAddr),
+    source: IpAddr,
+    destination: SocketAddr,
     sequence: u32,
     count: usize,
 ) -> io::Result<Tally> {
-    let (mut reserved, mut flows) = (Vec::new(), Vec::new());
+    // A bound socket keeps its port from the host's real connections until the burst is over.
+    let mut reservations = Vec::new();
+    let mut flows = Vec::new();
     for _ in 0..count {
-        // A bound socket keeps the port from the host's real connections.
         let socket = Socket::new(Domain::for_address(destination), Type::STREAM, None)?;
         socket.bind(&SocketAddr::new(source, 0).into())?;
-        let source = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
-        flows.push(Flow { source, destination });
-        reserved.push(socket);
+        let bound = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
+        flows.push(Flow { source: bound, destination });
+        reservations.push(socket);
     }
     Burst::new(channel, flows, sequence).run().await
 }
 
+/// Probes that are sent together.
 struct Burst<C> {
     channel: C,
+    /// The sequence number of the first attempt.
     sequence: u32,
-    /// The probes that have no final reply, each with the way it fails if that remains so.
-    pending: Vec<(Flow, Failure)>,
+    pending: Vec<PendingProbe>,
+    /// The probes that have ended.
     tally: Tally,
     started: Instant,
+    /// How long after the start the latest probe ended.
     slowest: Duration,
+    /// By how much the waits have overrun, in total.
     lateness: Duration,
+}
+
+/// A probe that has no final reply.
+struct PendingProbe {
+    flow: Flow,
+    /// How it fails if that remains so.
+    failure: Failure,
 }
 
 impl<C: Channel> Burst<C> {
     fn new(channel: C, flows: Vec<Flow>, sequence: u32) -> Self {
-        let pending = flows.into_iter().map(|flow| (flow, Failure::Timeout)).collect();
-        let (slowest, lateness) = (Duration::ZERO, Duration::ZERO);
-        Self { channel, sequence, pending, tally: Tally::default(), started: Instant::now(), slowest, lateness }
+        Self {
+            channel,
+            sequence,
+            pending: flows.into_iter().map(|flow| PendingProbe { flow, failure: Failure::Timeout }).collect(),
+            tally: Tally::default(),
+            started: Instant::now(),
+            slowest: Duration::ZERO,
+            lateness: Duration::ZERO,
+        }
     }
 
+    /// Runs the burst. Once no probe is pending, the remaining steps take no time.
     async fn run(mut self) -> io::Result<Tally> {
-        for step in ATTEMPTS {
-            for (flow, failure) in &mut self.pending {
-                match self.channel.send(*flow, &flow.syn(self.sequence + step)) {
-                    Err(error) if is_rejection(&error) => *failure = Failure::Rejected,
-                    // A queue or a filter of the interface has dropped it, as it would a client's.
-                    Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => {}
-                    sent => sent?,
-                }
-            }
+        for increment in ATTEMPTS {
+            self.send_attempt(self.sequence + increment)?;
             self.wait(ATTEMPT_INTERVAL).await;
         }
         self.wait(LAST_WAIT).await;
-        if self.slowest > SLOW_REPLY.0 {
-            self.wait(self.slowest.min(SLOW_REPLY.1)).await;
+        if self.slowest > SLOW_REPLY {
+            self.wait(self.slowest.min(MAX_EXTRA_WAIT)).await;
         }
         self.wait(FINAL_WAIT).await;
+
+        // Replies are evidence however late the agent was, but silence is not.
         if !self.pending.is_empty() && self.lateness > MAX_LATENESS {
             return Err(io::Error::other("the agent did not run on time"));
         }
-        Ok(self.pending.iter().fold(self.tally, |tally, (_, failure)| tally + Tally::failed(1, *failure)))
+        let mut tally = self.tally;
+        for probe in &self.pending {
+            tally = tally + Tally::failed(1, probe.failure);
+        }
+        Ok(tally)
+    }
+
+    /// Sends one SYN for each pending probe.
+    fn send_attempt(&mut self, sequence: u32) -> io::Result<()> {
+        for probe in &mut self.pending {
+            match self.channel.send(probe.flow, &probe.flow.syn(sequence)) {
+                Ok(()) => {}
+                Err(error) if is_rejection(&error) => probe.failure = Failure::Rejected,
+                // A queue or a filter of the interface has dropped it, as it would a client's.
+                Err(error) if error.raw_os_error() == Some(Errno::ENOBUFS as i32) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
     }
 
     /// Takes replies for `duration` from now, so that a stall does not shorten the time of later attempts.
@@ -205,32 +135,51 @@ impl<C: Channel> Burst<C> {
         while !self.pending.is_empty() && Instant::now() < deadline {
             match timeout_at(deadline, self.channel.receive()).await {
                 Ok(Ok(reply)) => self.take(reply),
-                // The error may be about another connection to this address, so it ends no probe.
-                Ok(Err(_)) => self.pending.iter_mut().for_each(|(_, failure)| *failure = Failure::Rejected),
-                Err(_) => break,
+                Ok(Err(_icmp_error)) => {
+                    // The error may be about another connection to this address, so it ends no probe.
+                    for probe in &mut self.pending {
+                        probe.failure = Failure::Rejected;
+                    }
+                }
+                Err(_elapsed) => break,
             }
         }
         self.lateness += Instant::now().saturating_duration_since(deadline);
     }
 
+    /// Ends the probe that `reply` answers, if the reply is final.
     fn take(&mut self, reply: Reply) {
-        let ports = (reply.local_port, reply.remote_port);
-        let index = self.pending.iter().position(|(flow, _)| (flow.source.port(), flow.destination.port()) == ports);
-        let Some(index) = index.filter(|_| reply.sequence & BURST_MASK == self.sequence) else { return };
-        if reply.is_reset && reply.sequence != self.sequence {
-            // It may be the reset of a half-open connection whose SYN-ACKs were lost.
-            self.pending[index].1 = Failure::Refused;
+        if reply.sequence & BURST_MASK != self.sequence {
             return;
         }
-        let (flow, _) = self.pending.swap_remove(index);
+        // A probe may get a reply to each of its attempts, and only the first finds it pending.
+        let Some(index) = self.pending.iter().position(|probe| probe.is_answered_by(reply)) else {
+            return;
+        };
+        let answers_first_attempt = reply.sequence == self.sequence;
+        if reply.is_reset && !answers_first_attempt {
+            // It may be the reset of a half-open connection whose SYN-ACKs were lost.
+            self.pending[index].failure = Failure::Refused;
+            return;
+        }
+
+        let probe = self.pending.swap_remove(index);
         self.slowest = self.started.elapsed();
         if reply.is_reset {
             self.tally = self.tally + Tally::failed(1, Failure::Refused);
-        } else {
-            self.channel.abandon(flow, reply.sequence);
-            self.tally.accepted += 1;
-            self.tally.retried += usize::from(reply.sequence != self.sequence);
+            return;
         }
+        self.channel.abandon(probe.flow, reply.sequence);
+        self.tally.accepted += 1;
+        if !answers_first_attempt {
+            self.tally.retried += 1;
+        }
+    }
+}
+
+impl PendingProbe {
+    fn is_answered_by(&self, reply: Reply) -> bool {
+        self.flow.source.port() == reply.local_port && self.flow.destination.port() == reply.remote_port
     }
 }
 

@@ -1,11 +1,18 @@
 //! Path probes: tests Services with real TCP handshakes, so that a fault is found whatever its cause.
 //!
-//! 1. `target` lists what can be probed for a Service, and `catalog` and `takeover` choose what is probed next.
-//! 2. `handshake` sends SYNs through the host's stack, or as frames (`wire`) to the host that answers for a
-//!    LoadBalancer address (`neighbor`).
-//! 3. `prober` confirms a failure with a burst and with controls that go straight to the endpoints (`verdict`).
-//! 4. `monitor` keeps testing what is `failing`, and turns it into reports, takeovers and the node's `condition`.
-//!    `query` tests on demand, also with packets of `full_size`.
+//! A *path* is one address and port of a Service through the rules of one node. A *probe* is one half-open handshake.
+//!
+//! | Step | Modules |
+//! |---|---|
+//! | List a Service's paths | `target`, with `obstacle` for those that cannot be probed; `catalog` indexes the Services |
+//! | Choose the next | `lanes` and `rotation` for this node and its peers; `takeover` and `successor` for standby |
+//! | Send probes | `handshake`, through a `channel`; `segment` encodes them |
+//! | Reach a LoadBalancer address | `neighbor` finds its host, and `wire` carries the frames |
+//! | Confirm a failure | `prober` adds controls that go straight to the endpoints, and `verdict` compares |
+//! | Follow it | `failing`, from which `publisher` makes reports and the node's `condition` |
+//! | Test on demand | `query`, for the paths of a `selection`, also with packets of `full_size` |
+//!
+//! `monitor` is the loop that drives them all, and the place to start reading.
 //!
 //! Invariants:
 //! - No handshake is completed, so no backend's application sees a probe.
@@ -13,17 +20,24 @@
 //! - A probe that could not be sent, or not on time, is no evidence.
 
 mod catalog;
+mod channel;
 mod condition;
 mod failing;
 #[cfg(test)]
 mod fixtures;
 mod full_size;
 mod handshake;
+mod lanes;
 mod monitor;
 mod neighbor;
+mod obstacle;
 mod prober;
+mod publisher;
 mod query;
+mod rotation;
 mod segment;
+mod selection;
+mod successor;
 mod takeover;
 mod target;
 mod verdict;
@@ -55,8 +69,11 @@ pub(crate) struct Context {
     pub(crate) namespace: Option<PathBuf>,
     pub(crate) state_dir: PathBuf,
     pub(crate) shared: Arc<SharedView>,
+    /// Says which revision of the view the kernel has.
     pub(crate) progress: watch::Receiver<Progress>,
+    /// Carries reports about other nodes.
     pub(crate) link: ServerLink,
+    /// Takes this node's condition.
     pub(crate) reporter: Reporter,
     pub(crate) addresses: AddressChannels,
     /// If `false`, this node sends no probes. It still takes other nodes' reports.
@@ -64,7 +81,9 @@ pub(crate) struct Context {
 }
 
 enum Request {
+    /// A query, and where its answer goes.
     Query(PathQuery, oneshot::Sender<PathAnswer>),
+    /// Another node's report about this one.
     Report(PathReport),
 }
 
@@ -76,6 +95,7 @@ impl Paths {
     /// Tests paths now, within 3 s. Returns `None` if the probes have stopped or are overloaded.
     pub(crate) async fn test(&self, query: PathQuery) -> Option<PathAnswer> {
         let (reply, answer) = oneshot::channel();
+        // Both errors mean only what `None` tells the caller.
         self.0.try_send(Request::Query(query, reply)).ok()?;
         answer.await.ok()
     }

@@ -1,92 +1,87 @@
 //! The loop of the path probes: starts the tests that are due, and passes on what they find.
+//!
+//! There are two beats. A *round* probes this node and its peers, and a faster *takeover round* probes the addresses
+//! that this node would take over. Each also retests its paths that are failing.
 
-use super::catalog::{Rotation, after};
 use super::condition::Condition;
-use super::failing::Failing;
+use super::failing::{Failing, Retest};
+use super::lanes::Lanes;
 use super::prober::{Depth, Prober, Tested};
-use super::query::Queries;
-use super::takeover::{self, Schedule};
-use super::target::{Key, Plan, Scope, Target};
-use super::verdict::Finding;
+use super::publisher::Publisher;
+use super::query::{Answered, Queries};
+use super::successor::{AnnouncerLink, WatchedPaths};
+use super::takeover::{self, Schedule, Swept};
+use super::target::{Key, PlannedPath, Scope};
+use super::verdict::{Fault, Finding};
 use super::{Context, Request, neighbor};
-use crate::announce::watched::AddressTest;
-use crate::disk_worker::DISK_WAIT;
-use crate::host::conditions::SERVICE_PATH;
+use crate::announce::watched::WatchedAddress;
 use crate::timer::{Timer, next_beat};
-use fairlead_proto::v1::agent_message::Kind;
-use fairlead_proto::v1::{HostCondition, HostConditionState};
+use fairlead_proto::v1::{PathAnswer, PathQuery, PathReport};
 use fairlead_proto::view::NamespacedName;
-use rand::seq::IteratorRandom as _;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::rc::Rc;
 use std::time::{Duration, Instant};
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-/// Each rotation sends one probe per round.
+/// The interval between rounds. Each lane sends one probe per round, so this sets what the probes cost while all pass.
 const ROUND: Duration = Duration::from_secs(1);
-/// A rotation passes over at most this many Services in a round to find one that it can probe.
-const MAX_SKIPPED: usize = 8;
-/// A rotation rests for a round after it has read this many endpoints, so that large Services cost no more.
-const ENDPOINTS_PER_ROUND: usize = 500;
-/// Where no further failure can be followed, a rotation probes only in one of this many rounds.
-const ROUNDS_WHEN_FULL: u32 = 8;
-/// The number of nodes after this one in name order whose failures it follows for as long as they last.
-const NEAR_NODES: usize = 4;
 /// Maximum number of tests in flight, without those of queries.
 const MAX_TESTS: usize = 96;
 /// Maximum number of queries in flight.
 const MAX_QUERIES: usize = 16;
 /// Maximum number of a query's failures that are followed up.
 const MAX_FOLLOW_UPS: usize = 8;
-/// This file in the state directory exists while the condition is OK. A restarted agent begins with that condition, and
-/// so causes no write.
-const PASSED_FILE: &str = "paths-passed";
-
-/// One of the three rotations.
-#[derive(Default)]
-struct Lane {
-    rotation: Rotation,
-    /// The endpoints that were read and are not yet paid for.
-    debt: usize,
-}
 
 struct Monitor {
-    context: Context,
+    /// If `false`, no test is started. Other nodes' reports still make a condition.
+    is_enabled: bool,
     prober: Rc<Prober>,
-    queries: Rc<Queries>,
-    /// This node's ClusterIPs, the next node, and the other nodes in turn.
-    lanes: [Lane; 3],
-    last_other: Option<String>,
+
+    // What is probed next.
+    lanes: Lanes,
     schedule: Schedule,
-    /// The paths of the watched addresses, which are probed too often to be planned each time.
-    watched_paths: BTreeMap<IpAddr, Vec<(Key, Plan)>>,
-    /// The watched addresses that the announcer knows to pass.
-    passed: BTreeSet<IpAddr>,
+    watched_paths: WatchedPaths,
+
+    // What has been found, and who is told.
     failing: Failing,
     condition: Condition,
-    published: Option<HostCondition>,
-    is_ok: watch::Sender<bool>,
+    publisher: Publisher,
+    announcer: AnnouncerLink,
+
+    /// The paths of `tests`. A path has one test at a time, so its results arrive in order.
     in_flight: BTreeSet<Key>,
-    tests: JoinSet<(Key, Tested)>,
-    /// Each yields the paths that failed.
+    tests: JoinSet<FinishedTest>,
+    queries: Rc<Queries>,
+    /// The queries in flight. Each yields the paths that failed.
     answers: JoinSet<Vec<Key>>,
+}
+
+struct FinishedTest {
+    key: Key,
+    tested: Tested,
 }
 
 /// Runs forever. It must run in a `LocalSet`, on a thread in the rules' network namespace.
 pub(super) async fn run(context: Context, mut requests: mpsc::Receiver<Request>) {
-    let (mut watched, mut interfaces) = (context.addresses.watched.clone(), context.addresses.interfaces.clone());
+    let mut watched = context.addresses.watched.clone();
+    let mut interfaces = context.addresses.interfaces.clone();
     let mut progress = context.progress.clone();
     let mut monitor = Monitor::new(context).await;
-    let (mut timer, mut round_at, mut takeover_round_at) = (Timer::new(), Instant::now(), Instant::now());
+    monitor.set_watched(&watched.borrow());
+
+    let mut timer = Timer::new();
+    let mut round_at = Instant::now();
+    let mut takeover_round_at = Instant::now();
     let mut is_programmed = false;
-    monitor.follow_watched();
     loop {
+        // A node that succeeds nobody does not wake for takeover rounds.
         let has_takeovers = !monitor.schedule.is_empty();
+        let wake_at = if has_takeovers { round_at.min(takeover_round_at) } else { round_at };
+        // A channel closes only when the agent stops. Its branch then stays idle.
         tokio::select! {
-            () = timer.sleep_until(if has_takeovers { round_at.min(takeover_round_at) } else { round_at }) => {
+            () = timer.sleep_until(wake_at) => {
                 let now = Instant::now();
                 if now >= round_at {
                     round_at = next_beat(now, ROUND);
@@ -97,298 +92,243 @@ pub(super) async fn run(context: Context, mut requests: mpsc::Receiver<Request>)
                     monitor.takeover_round();
                 }
             }
+            // The first rules are probed at once, so that a new node gets its condition without waiting for the beat.
             Ok(()) = progress.changed(), if !is_programmed => {
                 is_programmed = progress.borrow().applied > 0;
                 round_at = Instant::now();
             }
-            Ok(()) = watched.changed() => monitor.follow_watched(),
+            Ok(()) = watched.changed() => monitor.set_watched(&watched.borrow()),
+            // The plans hold the addresses of this host's interfaces.
             Ok(()) = interfaces.changed() => monitor.watched_paths.clear(),
-            Some(request) = requests.recv() => monitor.handle(request),
-            Some(Ok((key, tested))) = monitor.tests.join_next() => monitor.finish(&key, tested),
-            Some(Ok(failed)) = monitor.answers.join_next() => monitor.follow_up(failed),
+            Some(request) = requests.recv() => match request {
+                Request::Query(query, reply) => monitor.start_query(query, reply),
+                Request::Report(report) => monitor.take_report(&report),
+            },
+            Some(joined) = monitor.tests.join_next() => match joined {
+                Ok(finished) => monitor.finish(finished),
+                Err(error) => tracing::error!(%error, "the test of a Service path panicked"),
+            },
+            Some(joined) = monitor.answers.join_next() => match joined {
+                Ok(failed) => monitor.follow_up(failed),
+                Err(error) => tracing::error!(%error, "a query of Service paths panicked"),
+            },
         }
     }
 }
 
 impl Monitor {
     async fn new(context: Context) -> Self {
-        let (prober, passed_file) = (Rc::new(Prober::new(&context)), context.state_dir.join(PASSED_FILE));
-        let was_ok = matches!(tokio::time::timeout(DISK_WAIT, tokio::fs::try_exists(&passed_file)).await, Ok(Ok(true)));
-        let is_ok = watch::Sender::new(was_ok);
-        tokio::task::spawn_local(maintain_file(passed_file, is_ok.subscribe()));
+        let prober = Rc::new(Prober::new(&context));
+        let publisher = Publisher::start(&context.state_dir, context.link, context.reporter).await;
+        // The previous run's success stands until a probe contradicts it, but not if none will be sent.
+        let mut condition = Condition::default();
+        condition.has_passed = publisher.is_ok() && context.is_enabled;
+
         let mut monitor = Self {
-            queries: Rc::new(Queries::new(prober.clone(), context.is_enabled)),
-            context,
-            prober,
-            lanes: Default::default(),
-            last_other: None,
+            is_enabled: context.is_enabled,
+            prober: prober.clone(),
+            lanes: Lanes::default(),
             schedule: Schedule::default(),
-            watched_paths: BTreeMap::new(),
-            passed: BTreeSet::new(),
+            watched_paths: WatchedPaths::default(),
             failing: Failing::default(),
-            condition: Condition::default(),
-            published: None,
-            is_ok,
+            condition,
+            publisher,
+            announcer: AnnouncerLink::new(context.addresses.tests),
             in_flight: BTreeSet::new(),
             tests: JoinSet::new(),
+            queries: Rc::new(Queries::new(prober, context.is_enabled)),
             answers: JoinSet::new(),
         };
-        monitor.condition.has_passed = was_ok && monitor.context.is_enabled;
         monitor.publish();
         monitor
     }
 
     fn round(&mut self) {
         self.follow_view();
-        let (near, other) = self.choose_nodes();
-        self.failing.expire(&near, Instant::now());
-        if self.context.is_enabled {
-            self.retest(|scope| !matches!(scope, Scope::Takeover(_)));
-            // The node after a dead one would otherwise have nobody that tests it steadily.
-            let working = near.iter().find(|node| !self.failing.has_certain(&Scope::Peer((*node).clone())));
-            let next = working.filter(|_| rand::random()).or(near.first());
-            let scopes = [Some(Scope::Own), next.cloned().map(Scope::Peer), other.map(Scope::Peer)];
-            for (lane, scope) in scopes.into_iter().enumerate() {
-                let scope =
-                    scope.filter(|scope| !self.failing.is_full(scope) || rand::random_ratio(1, ROUNDS_WHEN_FULL));
-                if let Some((key, plan)) = scope.as_ref().and_then(|scope| self.next_path(lane, scope)) {
-                    self.start_test(key, plan, 1);
-                }
-            }
-        }
-        self.publish();
-    }
-
-    fn follow_view(&mut self) {
-        self.prober.refresh();
-        let (changes, catalog) = (self.prober.changes.take(), self.prober.catalog.borrow());
-        self.lanes[0].rotation.note_changed(changes.services.iter());
-        self.lanes[1].rotation.note_changed(changes.services.iter().filter(|name| catalog.is_external(name)));
-        if changes.all {
-            self.watched_paths.clear();
-        }
-        for address in changes.services.iter().flat_map(|name| catalog.addresses_of(name)) {
-            self.watched_paths.remove(address);
-        }
-    }
-
-    /// Returns the next nodes in name order, and the node whose turn it is among all but the first of them.
-    fn choose_nodes(&mut self) -> (Vec<String>, Option<String>) {
         let this_node = &self.prober.facts.node_name;
-        self.context.shared.with_view(|view| {
-            let near = after(&view.nodes, Some(this_node)).filter(|node| *node != this_node).take(NEAR_NODES);
-            let near: Vec<String> = near.cloned().collect();
-            // Each node begins elsewhere, so that they do not all probe the same one.
-            let mut others = after(&view.nodes, self.last_other.as_ref().or(Some(this_node)));
-            self.last_other = others.find(|node| *node != this_node && Some(*node) != near.first()).cloned();
-            (near, self.last_other.clone())
-        })
-    }
-
-    /// Returns a path of the next Service of a rotation that has one to probe.
-    fn next_path(&mut self, lane: usize, scope: &Scope) -> Option<(Key, Plan)> {
-        let (catalog, Lane { rotation, debt }) = (self.prober.catalog.borrow(), &mut self.lanes[lane]);
-        *debt = debt.saturating_sub(ENDPOINTS_PER_ROUND);
-        if lane == 2 && rand::random() {
-            // Nodes and Services must not advance in step, or some pairs would never meet.
-            rotation.next_external(&catalog);
-        }
-        for _ in 0..MAX_SKIPPED {
-            if *debt >= ENDPOINTS_PER_ROUND {
-                break;
-            }
-            let (name, endpoints) = self.context.shared.with_view(|view| {
-                let name = if *scope == Scope::Own {
-                    rotation.next(&catalog, view)
-                } else {
-                    rotation.next_external(&catalog)
-                }?;
-                let endpoints = view.services.get(&name).map_or(0, |service| service.endpoints.len());
-                Some((name, endpoints))
-            })?;
-            if endpoints == 0 || !self.prober.is_programmed(&name) {
-                continue;
-            }
-            *debt += endpoints;
-            // A probe would keep this node's own affinity entry alive for ever.
-            let paths = testable(self.prober.targets(&name, scope)).filter(|(key, plan)| {
-                let renews_affinity = *scope == Scope::Own && plan.backends.are_sticky;
-                !renews_affinity && !self.failing.contains(key)
-            });
-            if let Some(path) = paths.choose(&mut rand::rng()) {
-                return Some(path);
+        let peers = self.prober.shared.with_view(|view| self.lanes.choose_peers(view, this_node));
+        self.failing.expire(&peers.near, Instant::now());
+        if self.is_enabled {
+            // Retests come first, so that they get what room there is for tests.
+            self.start_retests(|scope| !scope.is_takeover());
+            for path in self.lanes.next_paths(&self.prober, &self.failing, &peers) {
+                self.start_sample(path, 1);
             }
         }
-        None
-    }
-
-    fn follow_watched(&mut self) {
-        let watched = self.context.addresses.watched.borrow().clone();
-        self.prober.watched.replace(watched.into_iter().map(|entry| (entry.address, entry)).collect());
-        self.watched_paths.clear();
-        self.passed.clear();
-        if self.context.is_enabled {
-            self.schedule.set_watched(self.prober.watched.borrow().values());
-        }
+        // Reports are repeated and expire even if no test ends.
+        self.publish();
     }
 
     fn takeover_round(&mut self) {
         self.follow_view();
-        self.retest(|scope| matches!(scope, Scope::Takeover(_)));
+        self.start_retests(Scope::is_takeover);
         for turn in self.schedule.next_round() {
-            if let Some((key, plan)) = self.watched_path(turn.holder, turn.address, turn.visit) {
-                self.start_test(key, plan, turn.probes);
+            if let Some(path) = self.watched_path(&turn.holder, turn.address, turn.visit) {
+                self.start_sample(path, turn.probes);
             }
         }
         self.continue_sweeps();
     }
 
+    /// Applies the changes of the view since the last round of either kind.
+    fn follow_view(&mut self) {
+        self.prober.refresh();
+        let changes = self.prober.changes.take();
+        let catalog = self.prober.catalog.borrow();
+        self.lanes.note_changed(&changes.services, &catalog);
+        self.watched_paths.note_changes(&changes, &catalog);
+    }
+
+    /// Replaces the addresses that this node would take over.
+    fn set_watched(&mut self, watched: &[WatchedAddress]) {
+        let by_address = watched.iter().map(|entry| (entry.address, entry.clone())).collect();
+        self.prober.watched.replace(by_address);
+        self.watched_paths.clear();
+        self.announcer.forget_successes();
+        // With an empty schedule there are no takeover rounds.
+        if self.is_enabled {
+            self.schedule.set_watched(self.prober.watched.borrow().values());
+        }
+    }
+
+    /// Tests as many of the addresses that wait in a sweep as there is room for.
     fn continue_sweeps(&mut self) {
-        for (holder, address) in self.schedule.take_swept(MAX_TESTS.saturating_sub(self.tests.len())) {
-            if let Some((key, _)) = self.watched_path(holder.clone(), address, 0) {
-                self.start(key, async |prober, key| prober.confirm(key, Depth::Small).await);
-            } else if self.watched_paths.get(&address).is_some_and(Vec::is_empty) {
+        let room = MAX_TESTS.saturating_sub(self.tests.len());
+        for Swept { holder, address } in self.schedule.take_swept(room) {
+            if self.watched_paths.get(&self.prober, &holder, address).is_empty() {
                 // Nothing can be probed at this address, so the holder's failure at another one has to do.
-                self.tell_announcer(&holder, address, false, Instant::now());
+                self.announcer.report_failure(&holder, address, Instant::now());
+            } else if let Some(path) = self.watched_path(&holder, address, 0) {
+                // The grace period has passed already, for the address that failed first.
+                self.start_confirmation(path.key, Depth::Small);
             }
         }
     }
 
     /// Returns the path of a watched address whose turn it is, unless that is failing or not programmed.
-    fn watched_path(&mut self, holder: String, address: IpAddr, visit: usize) -> Option<(Key, Plan)> {
-        let paths = self.watched_paths.entry(address).or_insert_with(|| {
-            let (scope, catalog) = (Scope::Takeover(holder), self.prober.catalog.borrow());
-            let targets = catalog.services_at(address).flat_map(|name| self.prober.targets(name, &scope));
-            testable(targets).filter(|(key, _)| key.address.ip() == address).collect()
-        });
-        let path = paths.get(visit.checked_rem(paths.len())?);
-        path.filter(|(key, _)| !self.failing.contains(key) && self.prober.is_programmed(&key.service)).cloned()
+    fn watched_path(&mut self, holder: &str, address: IpAddr, visit: usize) -> Option<PlannedPath> {
+        let paths = self.watched_paths.get(&self.prober, holder, address);
+        if paths.is_empty() {
+            return None;
+        }
+        let path = &paths[visit % paths.len()];
+        // A failing path has its retests.
+        if self.failing.contains(&path.key) || !self.prober.is_programmed(&path.key.service) {
+            return None;
+        }
+        Some(path.clone())
     }
 
-    fn retest(&mut self, is_selected: impl Fn(&Scope) -> bool) {
-        for (key, standing) in self.failing.due(Instant::now()).into_iter().filter(|(key, _)| is_selected(&key.scope)) {
-            self.start(key, async move |prober, key| prober.retest(key, standing).await);
+    /// Starts the retests that are due in the selected scopes.
+    fn start_retests(&mut self, is_selected: impl Fn(&Scope) -> bool) {
+        for Retest { key, standing } in self.failing.due(Instant::now()) {
+            if is_selected(&key.scope) {
+                self.start(key, async move |prober, key| prober.retest(key, standing).await);
+            }
         }
     }
 
-    fn start_test(&mut self, key: Key, plan: Plan, probes: usize) {
+    /// Starts the routine test of a path, with this many probes.
+    fn start_sample(&mut self, path: PlannedPath, probes: usize) {
+        let PlannedPath { key, plan } = path;
+        // An old answer for the address will do, because a confirmation asks again.
         self.start(key, async move |prober, key| prober.test(key, &plan, probes, neighbor::MAX_AGE).await);
     }
 
-    fn start(&mut self, key: Key, test: impl AsyncFnOnce(&Prober, &Key) -> Tested + 'static) {
-        if self.tests.len() < MAX_TESTS && self.in_flight.insert(key.clone()) {
-            let prober = self.prober.clone();
-            self.tests.spawn_local(async move {
-                let tested = test(&prober, &key).await;
-                (key, tested)
-            });
-        }
+    fn start_confirmation(&mut self, key: Key, depth: Depth) {
+        self.start(key, async move |prober, key| prober.confirm(key, depth).await);
     }
 
-    fn finish(&mut self, key: &Key, Tested { finding, at }: Tested) {
-        self.in_flight.remove(key);
-        let was_certain = self.failing.is_certain(key);
-        let is_certain = finding.as_ref().is_some_and(|finding| self.failing.record(key, finding, at));
-        match (&finding, &key.scope) {
-            (None, _) => {
-                self.failing.forget(key);
-                self.watched_paths.remove(&key.address.ip());
-            }
-            (Some(Finding::Passed), Scope::Own) => self.condition.has_passed = true,
-            (Some(Finding::Passed), Scope::Takeover(holder)) => self.tell_announcer(holder, key.address.ip(), true, at),
-            (Some(Finding::Failed(fault)), scope) if is_certain => {
-                let is_new = !was_certain && self.failing.is_certain(key);
-                if is_new {
-                    let (service, address, node) = (&key.service, key.address, scope.node());
-                    tracing::info!(%service, %address, node, cause = fault.message, "probes of a Service path fail");
-                }
-                if let Scope::Takeover(holder) = scope {
-                    self.request_takeover(holder, key.address.ip(), at, is_new);
-                }
-            }
-            _ => {}
+    /// Starts a test, unless the path has one or there is no room. The path then waits for its next turn.
+    fn start(&mut self, key: Key, test: impl AsyncFnOnce(&Prober, &Key) -> Tested + 'static) {
+        if self.tests.len() >= MAX_TESTS || self.in_flight.contains(&key) {
+            return;
+        }
+        self.in_flight.insert(key.clone());
+        let prober = self.prober.clone();
+        self.tests.spawn_local(async move {
+            let tested = test(&prober, &key).await;
+            FinishedTest { key, tested }
+        });
+    }
+
+    fn finish(&mut self, finished: FinishedTest) {
+        let FinishedTest { key, tested } = finished;
+        self.in_flight.remove(&key);
+        if let Some(finding) = &tested.finding {
+            self.record(&key, finding, tested.at);
+        } else {
+            // The path is gone, so its failure and its plan are outdated.
+            self.failing.forget(&key);
+            self.watched_paths.forget(key.address.ip());
         }
         self.publish();
     }
 
-    fn request_takeover(&mut self, holder: &str, address: IpAddr, tested_at: Instant, is_new: bool) {
-        self.tell_announcer(holder, address, false, tested_at);
-        if is_new {
-            self.schedule.sweep(holder, address);
-            self.continue_sweeps();
+    fn record(&mut self, key: &Key, finding: &Finding, tested_at: Instant) {
+        let was_certain = self.failing.is_certain(key);
+        let is_certain = self.failing.record(key, finding, tested_at);
+        match finding {
+            Finding::Passed => match &key.scope {
+                Scope::Own => self.condition.has_passed = true,
+                Scope::Peer(_) => {}
+                Scope::Takeover(holder) => self.announcer.report_success(holder, key.address.ip(), tested_at),
+            },
+            Finding::Failed(fault) if is_certain => {
+                // A failure that found no room in `failing` would look new each time.
+                let is_new = !was_certain && self.failing.is_certain(key);
+                if is_new {
+                    log_failure(key, fault);
+                }
+                if let Scope::Takeover(holder) = &key.scope {
+                    self.announcer.report_failure(holder, key.address.ip(), tested_at);
+                    if is_new {
+                        self.schedule.sweep(holder, key.address.ip());
+                        self.continue_sweeps();
+                    }
+                }
+            }
+            Finding::Failed(_) | Finding::NotTested(_) => {}
         }
     }
 
-    /// Passes on every failure, and the first success after one.
-    fn tell_announcer(&mut self, holder: &str, address: IpAddr, has_passed: bool, tested_at: Instant) {
-        if has_passed && self.passed.contains(&address) {
+    /// Takes another node's report about this one.
+    fn take_report(&mut self, report: &PathReport) {
+        let is_known = |name: &NamespacedName| self.prober.shared.with_view(|view| view.services.contains_key(name));
+        self.condition.take_report(report, is_known, Instant::now());
+        self.publish();
+    }
+
+    fn start_query(&mut self, query: PathQuery, reply: oneshot::Sender<PathAnswer>) {
+        // Dropping `reply` tells the caller that the probes are overloaded.
+        if self.answers.len() >= MAX_QUERIES {
             return;
         }
-        // If the announcer is behind, the next test repeats it.
-        let test = AddressTest { address, holder: holder.to_owned(), has_passed, tested_at };
-        if self.context.addresses.tests.try_send(test).is_ok() && has_passed {
-            self.passed.insert(address);
-        } else {
-            self.passed.remove(&address);
-        }
-    }
-
-    fn handle(&mut self, request: Request) {
-        match request {
-            Request::Report(report) => {
-                let known =
-                    |name: &NamespacedName| self.context.shared.with_view(|view| view.services.contains_key(name));
-                self.condition.take_report(&report, known, Instant::now());
-                self.publish();
-            }
-            Request::Query(query, reply) if self.answers.len() < MAX_QUERIES => {
-                let queries = self.queries.clone();
-                let failing = self.failing.certain().map(|(key, _)| key.service.clone()).collect();
-                self.answers.spawn_local(async move {
-                    let (answer, failed) = queries.answer(&query, failing).await;
-                    let _ = reply.send(answer);
-                    failed
-                });
-            }
-            Request::Query(..) => {}
-        }
+        let queries = self.queries.clone();
+        let failing_services = self.failing.certain().map(|(key, _)| key.service.clone()).collect();
+        self.answers.spawn_local(async move {
+            let Answered { answer, failed } = queries.answer(&query, &failing_services).await;
+            // The caller may have given up. What failed is followed up all the same.
+            let _ = reply.send(answer);
+            failed
+        });
     }
 
     /// Tests what a query has found, so that it becomes a condition without waiting for its turn.
-    fn follow_up(&mut self, failed: Vec<Key>) {
-        let new: Vec<Key> = failed.into_iter().filter(|key| !self.failing.contains(key)).take(MAX_FOLLOW_UPS).collect();
-        new.into_iter().for_each(|key| self.start(key, async |prober, key| prober.confirm(key, Depth::AsNeeded).await));
+    fn follow_up(&mut self, mut failed: Vec<Key>) {
+        failed.retain(|key| !self.failing.contains(key));
+        failed.truncate(MAX_FOLLOW_UPS);
+        for key in failed {
+            self.start_confirmation(key, Depth::AsNeeded);
+        }
     }
 
-    /// Sends the reports that are due, and updates the condition.
     fn publish(&mut self) {
-        let now = Instant::now();
-        for report in self.failing.take_reports(now) {
-            self.context.link.send(Kind::Path(report));
-        }
-        let count = u32::try_from(self.failing.certain().count()).unwrap_or(u32::MAX);
-        metrics::gauge!("fairlead_agent_failing_paths").set(count);
-        let condition = self.condition.evaluate(&self.failing, now);
-        let is_ok = condition.as_ref().is_some_and(|condition| condition.state() == HostConditionState::Ok);
-        self.is_ok.send_if_modified(|was_ok| std::mem::replace(was_ok, is_ok) != is_ok);
-        if condition != self.published {
-            match condition.clone() {
-                Some(condition) => self.context.reporter.set_conditions(vec![condition]),
-                None => self.context.reporter.remove_condition(SERVICE_PATH),
-            }
-            self.published = condition;
-        }
+        self.publisher.publish(&mut self.failing, &mut self.condition);
     }
 }
 
-fn testable(targets: impl IntoIterator<Item = Target>) -> impl Iterator<Item = (Key, Plan)> {
-    targets.into_iter().filter_map(|target| Some((target.key, target.plan.ok()?)))
-}
-
-/// Creates and removes a file as `exists` changes. A failure costs only a write to the cluster at the next start.
-async fn maintain_file(path: PathBuf, mut exists: watch::Receiver<bool>) {
-    while exists.changed().await.is_ok() {
-        let should_exist = *exists.borrow_and_update();
-        let _ = if should_exist { tokio::fs::write(&path, "").await } else { tokio::fs::remove_file(&path).await };
-    }
+fn log_failure(key: &Key, fault: &Fault) {
+    let Key { scope, service, address, .. } = key;
+    tracing::info!(%service, %address, node = scope.node(), cause = fault.message, "probes of a Service path fail");
 }

@@ -1,9 +1,14 @@
 //! Tests one path: plans it from the current view, sends the probes and confirms a failure.
+//!
+//! A *sample* is a few probes through the path, which is all that a working path costs. If it looks bad, a
+//! *confirmation* sends a burst through the path together with *controls* straight to the endpoints.
 
 use super::catalog::Catalog;
-use super::handshake::{self, Frames, Stack};
+use super::channel::{Frames, Stack};
+use super::handshake;
 use super::neighbor::{Answer, Neighbors};
-use super::target::{self, Key, Plan, Scope, Segment, Target, Vantage};
+use super::obstacle::Obstacle;
+use super::target::{self, EthernetSegment, Key, Plan, Scope, Target, Vantage};
 use super::verdict::{self, Failure, Fault, Finding, LARGE_BURST, SMALL_BURST, Tally};
 use super::wire::Wire;
 use crate::announce::interfaces::Interfaces;
@@ -28,13 +33,17 @@ use tokio::sync::{Semaphore, watch};
 
 /// A failure is confirmed this long after the first probe was sent. Ejection and other nodes' rules need that long.
 const GRACE: Duration = Duration::from_secs(1);
-/// A confirmation asks again who answers for an address, unless that has just been done.
+/// A confirmation asks again who answers for an address, unless that was done within this time. It is less than
+/// [`GRACE`], so the answer that a sample failed with is not the one that confirms it.
 pub(super) const FRESH: Duration = Duration::from_millis(500);
-pub(super) const NOT_PROGRAMMED: &str = "the node has not programmed the Service's latest change";
 /// Maximum number of large bursts in flight. Each holds about a hundred sockets.
 const MAX_LARGE_BURSTS: usize = 4;
+/// The number of controls that the endpoints share in a large burst.
+const LARGE_BURST_CONTROLS: usize = LARGE_BURST / 2;
+/// The `kind` of controls in the metrics.
+const CONTROL_LABEL: &str = "endpoint";
 
-/// What all tests share.
+/// What all tests share. No `RefCell` stays borrowed across an `await`.
 pub(super) struct Prober {
     /// The node's facts at startup.
     pub facts: NodeFacts,
@@ -42,6 +51,7 @@ pub(super) struct Prober {
     services: Subscription,
     pub progress: watch::Receiver<Progress>,
     pub catalog: RefCell<Catalog>,
+    /// The addresses that this node would take over.
     pub watched: RefCell<BTreeMap<IpAddr, WatchedAddress>>,
     /// The changes that the catalog has read, until the monitor takes them.
     pub changes: RefCell<ViewChanges>,
@@ -58,6 +68,7 @@ pub(super) enum Depth {
     Small,
     /// A large burst follows the small one if packet loss could explain that.
     AsNeeded,
+    /// For a path whose sample was a small burst already.
     Large,
 }
 
@@ -68,6 +79,23 @@ pub(super) struct Tested {
     /// When the last probes were sent.
     pub at: Instant,
 }
+
+/// The size of a confirmation.
+#[derive(Clone, Copy)]
+struct BurstSize {
+    through_path: usize,
+    per_endpoint: usize,
+}
+
+/// The results of a confirmation.
+struct Comparison {
+    path: Tally,
+    /// The controls of each endpoint.
+    controls: Vec<Tally>,
+}
+
+/// The result of a step of a test. An error is a finding that ends the test early.
+type Step<T> = Result<T, Finding>;
 
 impl Prober {
     pub fn new(context: &super::Context) -> Self {
@@ -98,40 +126,57 @@ impl Prober {
         });
     }
 
+    /// Returns whether the kernel has the Service as the catalog last read it.
     pub fn is_programmed(&self, name: &NamespacedName) -> bool {
-        self.catalog.borrow().is_programmed(name, self.progress.borrow().applied)
+        let applied = self.progress.borrow().applied;
+        self.catalog.borrow().is_programmed(name, applied)
     }
 
     /// Returns the paths of a Service in `scope`. The cost grows with its endpoints.
     pub fn targets(&self, name: &NamespacedName, scope: &Scope) -> Vec<Target> {
-        let found = self.shared.with_view(|view| {
-            let node = |name: &str| view.nodes.get(name).cloned().unwrap_or_default();
-            let this_node = &self.facts.node_name;
-            Some((view.services.get(name)?.clone(), node(scope.node().unwrap_or(this_node)), node(this_node).zone))
+        let this_node = self.facts.node_name.as_str();
+        let probed_node = scope.node().unwrap_or(this_node);
+        // These are copied, so that the view is not locked while the paths are planned.
+        let copied = self.shared.with_view(|view| {
+            let service = view.services.get(name)?.clone();
+            let node = view.nodes.get(probed_node).cloned().unwrap_or_default();
+            let own_zone = view.nodes.get(this_node).map(|own| own.zone.clone()).unwrap_or_default();
+            Some((service, node, own_zone))
         });
-        let Some((service, node, zone)) = found else { return Vec::new() };
-        let (facts, interfaces, watched) = (self.shared.facts(), self.interfaces.borrow(), self.watched.borrow());
-        let facts = facts.as_ref().unwrap_or(&self.facts);
-        let vantage = Vantage { facts, zone: &zone, interfaces: &interfaces, watched: &watched };
-        target::list((name, &service), (scope, &node), &vantage)
+        let Some((service, node, own_zone)) = copied else {
+            return Vec::new();
+        };
+
+        let current_facts = self.shared.facts();
+        let interfaces = self.interfaces.borrow();
+        let watched = self.watched.borrow();
+        let vantage = Vantage {
+            facts: current_facts.as_ref().unwrap_or(&self.facts),
+            zone: &own_zone,
+            interfaces: &interfaces,
+            watched: &watched,
+        };
+        target::list(name, &service, scope, &node, &vantage)
     }
 
     /// Sends `count` probes, and confirms what looks like a fault after the grace period. An answer to the question who
     /// has the address may be `max_age` old.
     pub async fn test(&self, key: &Key, plan: &Plan, count: usize, max_age: Duration) -> Tested {
-        let (at, backends) = (Instant::now(), plan.backends);
+        let at = Instant::now();
         let mut sample = self.sample(key, plan, count, max_age).await;
-        if let Ok(Tally { failed: 0, retried: 1.., .. }) = sample
-            && count < SMALL_BURST
-            && backends.are_chosen_anew()
-        {
+        // A repeated SYN may have succeeded only because it went to another endpoint. A few probes cannot tell that
+        // from chance.
+        let has_only_retries = sample.as_ref().is_ok_and(|tally| tally.failed == 0 && tally.retried > 0);
+        if has_only_retries && count < SMALL_BURST && plan.backends.are_chosen_anew() {
             sample = self.sample(key, plan, SMALL_BURST, max_age).await;
         }
+
         let depth = match sample {
-            Ok(tally) if !tally.is_suspicious(backends) => return Tested { finding: Some(Finding::Passed), at },
-            Err(Finding::NotTested(_)) => return Tested { finding: sample.err(), at },
+            Ok(tally) if !tally.is_suspicious(plan.backends) => return Tested { finding: Some(Finding::Passed), at },
+            Err(finding @ Finding::NotTested(_)) => return Tested { finding: Some(finding), at },
+            // Packet loss could explain this burst, and so it could another small one.
             Ok(tally) if tally.accepted > 1 && !tally.has_certain_failures() => Depth::Large,
-            _ => Depth::AsNeeded,
+            Ok(_) | Err(_) => Depth::AsNeeded,
         };
         tokio::time::sleep_until((at + GRACE).into()).await;
         self.confirm(key, depth).await
@@ -140,74 +185,113 @@ impl Prober {
     /// Tests a failing path again. If a single probe fails, the fault `standing` is taken to persist.
     pub async fn retest(&self, key: &Key, standing: Option<Fault>) -> Tested {
         let at = Instant::now();
-        if let Some((fault, plan)) = standing.and_then(|fault| Some((fault, self.plan(key)?)))
-            && let Ok(Tally { accepted: 0, .. }) | Err(Finding::Failed(_)) = self.sample(key, &plan, 1, FRESH).await
+        if let Some(fault) = standing
+            && self.single_probe_fails(key).await
         {
             return Tested { finding: Some(Finding::Failed(fault)), at };
         }
         let tested = self.confirm(key, Depth::AsNeeded).await;
+        if tested.finding != Some(Finding::Passed) {
+            return tested;
+        }
         // One burst may miss a fault that only some connections meet.
-        if tested.finding == Some(Finding::Passed) { self.confirm(key, Depth::AsNeeded).await } else { tested }
+        self.confirm(key, Depth::AsNeeded).await
+    }
+
+    async fn single_probe_fails(&self, key: &Key) -> bool {
+        let Some(plan) = self.current_plan(key) else {
+            return false;
+        };
+        match self.sample(key, &plan, 1, FRESH).await {
+            Ok(tally) => tally.accepted == 0,
+            Err(finding) => matches!(finding, Finding::Failed(_)),
+        }
     }
 
     /// Sends a burst through the path, together with controls straight to the endpoints.
     pub async fn confirm(&self, key: &Key, depth: Depth) -> Tested {
         let mut at = Instant::now();
-        let Some(plan) = self.plan(key) else { return Tested { finding: None, at } };
-        let judged = async {
-            if !self.is_programmed(&key.service) {
-                return Err(Finding::NotTested(NOT_PROGRAMMED.to_owned()));
-            }
-            let next_hop = self.next_hop(key, &plan, FRESH).await?;
-            if depth != Depth::Large {
-                let (path, controls) =
-                    self.with_controls(key, &plan, next_hop, (plan.backends.burst_size(), 1)).await?;
-                if depth == Depth::Small || path.has_certain_failures() || !path.is_suspicious(plan.backends) {
-                    return Ok(verdict::judge(path, &controls, plan.backends));
-                }
-            }
-            let _permit = self.large_bursts.acquire().await;
-            at = Instant::now();
-            let sizes = (LARGE_BURST, LARGE_BURST / 2 / plan.controls.len().max(2));
-            let (path, controls) = self.with_controls(key, &plan, next_hop, sizes).await?;
-            Ok(verdict::judge(path, &controls, plan.backends))
+        let Some(plan) = self.current_plan(key) else {
+            return Tested { finding: None, at };
         };
-        let finding = judged.await.unwrap_or_else(|finding| finding);
+        let finding = match self.measure(key, &plan, depth, &mut at).await {
+            Ok(Comparison { path, controls }) => verdict::judge(path, &controls, plan.backends),
+            Err(finding) => finding,
+        };
         // A Service that was deleted or moved meanwhile has not failed.
-        let is_current = !matches!(finding, Finding::Failed(_)) || self.plan(key).is_some();
-        Tested { finding: is_current.then_some(finding), at }
+        if matches!(finding, Finding::Failed(_)) && self.current_plan(key).is_none() {
+            return Tested { finding: None, at };
+        }
+        Tested { finding: Some(finding), at }
     }
 
-    /// Returns the results through the path, and those of each control.
-    async fn with_controls(
-        &self,
-        key: &Key,
-        plan: &Plan,
-        next_hop: Option<Mac>,
-        (through_path, per_control): (usize, usize),
-    ) -> Result<(Tally, Vec<Tally>), Finding> {
+    /// Sends the bursts of a confirmation, and returns the last one. A large burst sets `sent_at` when it begins.
+    async fn measure(&self, key: &Key, plan: &Plan, depth: Depth, sent_at: &mut Instant) -> Step<Comparison> {
+        if !self.is_programmed(&key.service) {
+            return Err(Finding::NotTested(Obstacle::NotProgrammed.to_string()));
+        }
+        let next_hop = self.next_hop(key, plan, FRESH).await?;
+
+        if depth != Depth::Large {
+            let size = BurstSize { through_path: plan.backends.burst_size(), per_endpoint: 1 };
+            let small = self.compare(key, plan, next_hop, size).await?;
+            let is_conclusive = small.path.has_certain_failures() || !small.path.is_suspicious(plan.backends);
+            if is_conclusive || depth == Depth::Small {
+                return Ok(small);
+            }
+        }
+
+        // The semaphore is never closed, so this is always a permit.
+        let _permit = self.large_bursts.acquire().await;
+        *sent_at = Instant::now();
+        // A single endpoint gets no more controls than one of two.
+        let per_endpoint = LARGE_BURST_CONTROLS / plan.controls.len().max(2);
+        self.compare(key, plan, next_hop, BurstSize { through_path: LARGE_BURST, per_endpoint }).await
+    }
+
+    /// Probes the path and its endpoints at the same time.
+    async fn compare(&self, key: &Key, plan: &Plan, next_hop: Option<Mac>, size: BurstSize) -> Step<Comparison> {
+        // Source ranges apply to the Service's addresses, and not to the endpoints' own.
+        let direct = plan.controls.iter().map(|endpoint| self.through_stack(*endpoint, &[], size.per_endpoint));
+        let through_path = self.through_path(key, plan, next_hop, size.through_path);
         // The controls leave first, so that a backend that starts in between is not taken for a broken path.
-        let controls = join_all(plan.controls.iter().map(|endpoint| self.through_stack(*endpoint, &[], per_control)));
-        let (controls, path) = futures::join!(controls, self.through_path(key, plan, next_hop, through_path));
-        let controls = controls.into_iter().collect::<io::Result<Vec<Tally>>>().map_err(not_sent)?;
-        controls.iter().for_each(|tally| count_probes("endpoint", *tally));
-        Ok((path?, controls))
+        let (direct_results, path_result) = futures::join!(join_all(direct), through_path);
+
+        let mut controls = Vec::new();
+        for result in direct_results {
+            controls.push(result.map_err(not_sent)?);
+        }
+        for tally in &controls {
+            count_probes(CONTROL_LABEL, *tally);
+        }
+        Ok(Comparison { path: path_result?, controls })
     }
 
-    fn plan(&self, key: &Key) -> Option<Plan> {
+    /// Plans a path from the latest view. Returns `None` if it is gone, or cannot be probed.
+    fn current_plan(&self, key: &Key) -> Option<Plan> {
         self.refresh();
-        self.targets(&key.service, &key.scope).into_iter().find(|target| target.key == *key)?.plan.ok()
+        let targets = self.targets(&key.service, &key.scope);
+        let target = targets.into_iter().find(|target| target.key == *key)?;
+        Some(target.into_planned()?.plan)
     }
 
     /// Sends probes without controls, so a failure does not say whose fault it is.
-    async fn sample(&self, key: &Key, plan: &Plan, count: usize, max_age: Duration) -> Result<Tally, Finding> {
-        self.through_path(key, plan, self.next_hop(key, plan, max_age).await?, count).await
+    async fn sample(&self, key: &Key, plan: &Plan, count: usize, max_age: Duration) -> Step<Tally> {
+        let next_hop = self.next_hop(key, plan, max_age).await?;
+        self.through_path(key, plan, next_hop, count).await
     }
 
     /// Returns the host to which frames are sent, if the path needs one.
-    async fn next_hop(&self, key: &Key, plan: &Plan, max_age: Duration) -> Result<Option<Mac>, Finding> {
-        let (Some(segment), Some(owner)) = (&plan.segment, key.scope.node()) else { return Ok(None) };
-        if segment.holder.is_some() && (matches!(key.scope, Scope::Takeover(_)) || max_age > FRESH) {
+    async fn next_hop(&self, key: &Key, plan: &Plan, max_age: Duration) -> Step<Option<Mac>> {
+        let Some(segment) = &plan.segment else {
+            return Ok(None);
+        };
+        let Some(owner) = key.scope.node() else {
+            return Ok(None);
+        };
+        // What the announcer knows saves a broadcast. A takeover is about that very holder, whoever else answers.
+        let needs_fresh_answer = max_age <= FRESH && !key.scope.is_takeover();
+        if segment.holder.is_some() && !needs_fresh_answer {
             return Ok(segment.holder);
         }
         match self.neighbors.resolve(segment, owner, max_age).await {
@@ -218,50 +302,61 @@ impl Prober {
         }
     }
 
-    async fn through_path(
-        &self,
-        key: &Key,
-        plan: &Plan,
-        next_hop: Option<Mac>,
-        count: usize,
-    ) -> Result<Tally, Finding> {
-        let sent = match plan.segment.as_ref().zip(next_hop) {
-            Some(neighbor) => self.as_frames(neighbor, key.address, &plan.source_ranges, count).await,
-            None => self.through_stack(key.address, &plan.source_ranges, count).await,
+    async fn through_path(&self, key: &Key, plan: &Plan, next_hop: Option<Mac>, count: usize) -> Step<Tally> {
+        let sent = if let Some(segment) = &plan.segment
+            && let Some(next_hop) = next_hop
+        {
+            self.as_frames(segment, next_hop, key.address, &plan.source_ranges, count).await
+        } else {
+            self.through_stack(key.address, &plan.source_ranges, count).await
         };
-        sent.inspect(|tally| count_probes(kind_label(key.kind), *tally)).map_err(not_sent)
+        let tally = sent.map_err(not_sent)?;
+        count_probes(kind_label(key.kind), tally);
+        Ok(tally)
     }
 
-    async fn through_stack(&self, to: SocketAddr, ranges: &[IpNet], count: usize) -> io::Result<Tally> {
+    async fn through_stack(&self, destination: SocketAddr, source_ranges: &[IpNet], count: usize) -> io::Result<Tally> {
         let sequence = self.wire.next_sequence();
-        let Some(stack) = Stack::open(to.ip(), sequence)? else { return Ok(Tally::failed(count, Failure::Rejected)) };
-        let source = admitted(stack.source, ranges)?;
-        handshake::probe(stack, (source, to), sequence, count).await
+        let Some(stack) = Stack::open(destination.ip(), sequence)? else {
+            // A client's connection would be rejected by the routes too.
+            return Ok(Tally::failed(count, Failure::Rejected));
+        };
+        let source = stack.source;
+        check_admitted(source, source_ranges)?;
+        handshake::probe(stack, source, destination, sequence, count).await
     }
 
     async fn as_frames(
         &self,
-        (segment, next_hop): (&Segment, Mac),
-        to: SocketAddr,
-        ranges: &[IpNet],
+        segment: &EthernetSegment,
+        next_hop: Mac,
+        destination: SocketAddr,
+        source_ranges: &[IpNet],
         count: usize,
     ) -> io::Result<Tally> {
-        let (source, sequence) = (admitted(segment.source, ranges)?, self.wire.next_sequence());
-        handshake::probe(Frames::open(&self.wire, segment, next_hop, sequence)?, (source, to), sequence, count).await
+        check_admitted(segment.source, source_ranges)?;
+        let sequence = self.wire.next_sequence();
+        let frames = Frames::open(&self.wire, segment, next_hop, sequence)?;
+        handshake::probe(frames, segment.source, destination, sequence, count).await
     }
 }
 
-fn admitted(source: IpAddr, ranges: &[IpNet]) -> io::Result<IpAddr> {
-    let is_admitted = ranges.is_empty() || ranges.iter().any(|range| range.contains(&source));
-    is_admitted.then_some(source).ok_or_else(|| io::Error::other(format!("loadBalancerSourceRanges excludes {source}")))
+/// Fails if the Service is meant to drop probes from `source`, so that their failure would prove nothing.
+fn check_admitted(source: IpAddr, ranges: &[IpNet]) -> io::Result<()> {
+    if ranges.is_empty() || ranges.iter().any(|range| range.contains(&source)) {
+        return Ok(());
+    }
+    Err(io::Error::other(format!("loadBalancerSourceRanges excludes {source}")))
 }
 
 fn not_sent(error: io::Error) -> Finding {
-    Finding::NotTested(match error.kind() {
+    let reason = match error.kind() {
         io::ErrorKind::PermissionDenied => "the agent needs CAP_NET_RAW to send probes".to_owned(),
+        // The operating system never gives this kind, so the error is ours and explains itself.
         io::ErrorKind::Other => error.to_string(),
         _ => format!("failed to send probes: {error}"),
-    })
+    };
+    Finding::NotTested(reason)
 }
 
 fn kind_label(kind: PathKind) -> &'static str {
@@ -274,14 +369,16 @@ fn kind_label(kind: PathKind) -> &'static str {
 
 fn count_probes(kind: &'static str, tally: Tally) {
     for (outcome, count) in [("accepted", tally.accepted), ("failed", tally.failed)] {
-        metrics::counter!("fairlead_agent_path_probes_total", "kind" => kind, "outcome" => outcome)
-            .increment(count as u64);
+        let counter = metrics::counter!("fairlead_agent_path_probes_total", "kind" => kind, "outcome" => outcome);
+        counter.increment(count as u64);
     }
 }
 
 /// Makes the metrics exist, even if no probe is ever sent.
 pub(crate) fn register_metrics() {
-    let kinds = [PathKind::ClusterIp, PathKind::NodePort, PathKind::LoadBalancer].map(kind_label);
-    kinds.into_iter().chain(["endpoint"]).for_each(|kind| count_probes(kind, Tally::default()));
+    for kind in [PathKind::ClusterIp, PathKind::NodePort, PathKind::LoadBalancer] {
+        count_probes(kind_label(kind), Tally::default());
+    }
+    count_probes(CONTROL_LABEL, Tally::default());
     metrics::gauge!("fairlead_agent_failing_paths").set(0);
 }

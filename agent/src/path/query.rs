@@ -1,13 +1,15 @@
 //! Tests paths on demand, for `fairlead check` and `fairlead why`.
+//!
+//! Queries share their running and recent tests, so that many callers cost no more probes than one.
 
-use super::catalog::after;
 use super::full_size;
-use super::prober::{FRESH, NOT_PROGRAMMED, Prober};
+use super::obstacle::Obstacle;
+use super::prober::{FRESH, Prober};
+use super::selection::Selector;
 use super::target::{Key, Plan, Scope, Target};
 use super::verdict::{Fault, Finding, Verdict};
-use fairlead_proto::model::{assignment, path::MAX_SERVICES};
-use fairlead_proto::v1::{PathAnswer, PathKind, PathOutcome, PathQuery, PathResult};
-use fairlead_proto::view::{NamespacedName, ServiceView};
+use fairlead_proto::v1::{PathAnswer, PathOutcome, PathQuery, PathResult};
+use fairlead_proto::view::NamespacedName;
 use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, Shared, join_all};
 use std::cell::RefCell;
@@ -18,224 +20,235 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
 
-/// Time limit of a query.
+/// Time limit of a query. It leaves a margin to the 3 s within which the answer is promised.
 const TIME_LIMIT: Duration = Duration::from_millis(2_800);
-/// How long a query waits for the kernel to catch up with the view.
+/// How long a query waits for the kernel to catch up with the view. The rest of its time is enough to confirm a fault.
 const PROGRAMMING_WAIT: Duration = Duration::from_millis(400);
-/// A result answers other queries for this long.
+/// A result answers other queries for this long, so that queries probe a path at most once a second.
 const REUSE_TIME: Duration = Duration::from_secs(1);
-/// Maximum number of Services in a sample, and how many of them are reserved for ClusterIP Services.
-const MAX_SAMPLE: usize = 64;
-const RESERVED_FOR_INTERNAL: usize = 16;
-const MAX_PEERS: usize = 4;
-/// Maximum number of paths that are tested for one Service in one scope.
-const MAX_PATHS_PER_SCOPE: usize = 32;
-/// A query takes no further Service once it has this many paths.
-const MAX_PATHS: usize = 384;
 /// Maximum number of tests in flight, for all queries. A small burst with its controls holds 33 sockets.
 const MAX_IN_FLIGHT: usize = 24;
 /// Maximum number of endpoint addresses to which full-size packets are sent at once.
 const MAX_FULL_SIZE_TESTS: usize = 64;
 
-/// A test, which yields its finding and the time at which it ended.
-type Test = Shared<LocalBoxFuture<'static, (Finding, Instant)>>;
-
-/// What the queries share.
+/// What the queries share. It must be used inside a `LocalSet`.
 pub(super) struct Queries {
     prober: Rc<Prober>,
+    /// If `false`, every path is reported as not tested.
     is_enabled: bool,
+    selector: RefCell<Selector>,
+    /// Limits the tests of paths to [`MAX_IN_FLIGHT`].
     permits: Rc<Semaphore>,
-    tests: RefCell<BTreeMap<Key, (Plan, Test)>>,
+    path_tests: RefCell<BTreeMap<Key, PathTest>>,
+    /// By the endpoint's address. The MTU is the same for all of its ports.
     full_size_tests: RefCell<BTreeMap<IpAddr, Test>>,
-    /// The last external Service, and the last other one, that a sample had.
-    cursors: RefCell<[Option<NamespacedName>; 2]>,
+}
+
+/// The end of a query.
+pub(super) struct Answered {
+    pub answer: PathAnswer,
+    /// The paths that failed.
+    pub failed: Vec<Key>,
+}
+
+struct PathTest {
+    /// What was tested. The test says nothing about another plan of the same path.
+    plan: Plan,
+    test: Test,
+}
+
+/// What a query has found out about a path that it could probe.
+struct Examined {
+    finding: Finding,
+    /// Why full-size packets were not tested through a path that passed. Empty otherwise.
+    gap: String,
 }
 
 impl Queries {
     pub fn new(prober: Rc<Prober>, is_enabled: bool) -> Self {
-        let permits = Rc::new(Semaphore::new(MAX_IN_FLIGHT));
-        let (tests, full_size_tests, cursors) = Default::default();
-        Self { prober, is_enabled, permits, tests, full_size_tests, cursors }
+        Self {
+            prober,
+            is_enabled,
+            selector: RefCell::default(),
+            permits: Rc::new(Semaphore::new(MAX_IN_FLIGHT)),
+            path_tests: RefCell::default(),
+            full_size_tests: RefCell::default(),
+        }
     }
 
-    /// Answers a query. A sample begins with the Services that are `failing`. Also returns the paths that failed.
-    pub async fn answer(&self, query: &PathQuery, failing: BTreeSet<NamespacedName>) -> (PathAnswer, Vec<Key>) {
+    /// Answers a query within [`TIME_LIMIT`]. A sample begins with the Services that are `failing`.
+    pub async fn answer(&self, query: &PathQuery, failing: &BTreeSet<NamespacedName>) -> Answered {
         let deadline = Instant::now() + TIME_LIMIT;
-        let (revision, mut progress) =
-            (self.prober.shared.with_view(|view| view.revision), self.prober.progress.clone());
-        let _ = timeout(PROGRAMMING_WAIT, progress.wait_for(|progress| progress.applied >= revision).map(drop)).await;
+        self.wait_for_programming().await;
         self.prober.refresh();
-        self.tests.borrow_mut().retain(|_, (_, test)| is_reusable(test));
-        self.full_size_tests.borrow_mut().retain(|_, test| is_reusable(test));
-        let (mut answer, targets) = self.select(query, failing);
-        let findings = join_all(targets.iter().map(|target| self.test_sizes(target, deadline))).await;
-        let (this_node, mut failed) = (&self.prober.facts.node_name, Vec::new());
-        for (Target { key, .. }, (finding, gap)) in targets.into_iter().zip(findings) {
-            answer.results.push(match &finding {
-                Finding::Passed => key.result(this_node, PathOutcome::Passed, &gap),
-                Finding::NotTested(reason) => key.result(this_node, PathOutcome::NotTested, reason),
-                Finding::Failed(fault) => key.result(this_node, outcome(fault), &fault.message),
-            });
-            failed.extend(matches!(finding, Finding::Failed(_)).then_some(key));
-        }
-        (answer, failed)
-    }
+        self.path_tests.borrow_mut().retain(|_, path| path.test.is_reusable());
+        self.full_size_tests.borrow_mut().retain(|_, test| test.is_reusable());
 
-    /// Returns the paths to test, and an answer that covers the Services without any.
-    fn select(&self, query: &PathQuery, failing: BTreeSet<NamespacedName>) -> (PathAnswer, Vec<Target>) {
-        let is_sample = query.services.is_empty();
-        let (names, total) = match is_sample {
-            true => self.sample(failing),
-            false => {
-                let names: BTreeSet<_> = query.services.iter().map(|name| NamespacedName::parse(name)).collect();
-                (names.iter().take(MAX_SERVICES).cloned().collect(), names.len())
-            }
-        };
-        let (mut results, mut targets, mut taken) = (Vec::new(), Vec::new(), 0);
-        for name in &names {
-            if targets.len() >= MAX_PATHS {
-                break;
-            }
-            let paths = self.paths_of(name, &query.peers);
-            if paths.is_empty() && !is_sample {
-                results.push(PathResult {
-                    service: name.to_string(),
-                    node: self.prober.facts.node_name.clone(),
-                    message: "the node serves no address of this Service".to_owned(),
-                    ..PathResult::default()
-                });
-            }
-            targets.extend(paths);
-            taken += 1;
-            if is_sample {
-                let is_internal = !self.prober.catalog.borrow().is_external(name);
-                self.cursors.borrow_mut()[usize::from(is_internal)] = Some(name.clone());
-            }
-        }
-        (PathAnswer { results, left_out: u32::try_from(total.saturating_sub(taken)).unwrap_or(u32::MAX) }, targets)
-    }
+        let selection = self.selector.borrow_mut().select(&self.prober, query, failing);
+        let examinations = join_all(selection.targets.iter().map(|target| self.examine(target, deadline))).await;
 
-    /// Returns the Services of a sample, and the number of all Services.
-    fn sample(&self, failing: BTreeSet<NamespacedName>) -> (Vec<NamespacedName>, usize) {
-        let (catalog, cursors) = (self.prober.catalog.borrow(), self.cursors.borrow());
-        self.prober.shared.with_view(|view| {
-            let internal = after(&view.services, cursors[1].as_ref()).filter(|name| !catalog.is_external(name));
-            let mut external = catalog.external_after(cursors[0].as_ref());
-            let first: Vec<_> = external.by_ref().take(MAX_SAMPLE - RESERVED_FOR_INTERNAL).collect();
-            let others = first.into_iter().chain(internal).chain(external).filter(|name| !failing.contains(*name));
-            let known = failing.iter().filter(|name| view.services.contains_key(*name));
-            (known.chain(others).take(MAX_SAMPLE).cloned().collect(), view.services.len())
-        })
-    }
-
-    fn paths_of(&self, name: &NamespacedName, peers: &[String]) -> Vec<Target> {
         let this_node = &self.prober.facts.node_name;
-        let mut paths = self.limited(name, &Scope::Own);
-        if !self.prober.catalog.borrow().is_external(name) {
-            return paths;
-        }
-        let peers: BTreeSet<&String> = peers.iter().filter(|peer| *peer != this_node).take(MAX_PEERS).collect();
-        paths.extend(peers.iter().flat_map(|peer| self.limited(name, &Scope::Peer((*peer).clone()))));
-        let item = self.prober.shared.with_view(|view| view.services.get(name).map(ServiceView::item));
-        for assigned in item.iter().flat_map(assignment::from_item).filter(|found| found.successors.contains(this_node))
-        {
-            for owner in assigned.nodes.iter().filter(|owner| *owner != this_node && !peers.contains(owner)) {
-                let is_at_address = |Target { key, .. }: &Target| {
-                    key.kind == PathKind::LoadBalancer && assigned.ip.parse() == Ok(key.address.ip())
-                };
-                paths.extend(self.limited(name, &Scope::Peer(owner.clone())).into_iter().filter(is_at_address));
+        let mut results: Vec<PathResult> = selection.unserved.iter().map(|name| unserved(name, this_node)).collect();
+        let mut failed = Vec::new();
+        for (Target { key, .. }, examination) in selection.targets.into_iter().zip(examinations) {
+            let Examined { finding, gap } = match examination {
+                Ok(examined) => examined,
+                Err(obstacle) => {
+                    results.push(key.obstructed(this_node, obstacle));
+                    continue;
+                }
+            };
+            match finding {
+                Finding::Passed => results.push(key.result(this_node, PathOutcome::Passed, &gap)),
+                Finding::NotTested(reason) => results.push(key.result(this_node, PathOutcome::NotTested, &reason)),
+                Finding::Failed(fault) => {
+                    results.push(key.result(this_node, outcome(&fault), &fault.message));
+                    failed.push(key);
+                }
             }
         }
-        paths
+        let left_out = u32::try_from(selection.left_out).unwrap_or(u32::MAX);
+        Answered { answer: PathAnswer { results, left_out }, failed }
     }
 
-    /// Returns the paths in a scope. One beyond the limit stands for all the others.
-    fn limited(&self, name: &NamespacedName, scope: &Scope) -> Vec<Target> {
-        let mut paths = self.prober.targets(name, scope);
-        paths.sort_by_key(|path| (path.plan.is_err(), path.key.address.port()));
-        paths.truncate(MAX_PATHS_PER_SCOPE + 1);
-        if let Some(last) = paths.get_mut(MAX_PATHS_PER_SCOPE) {
-            last.plan = Err("the Service has more ports than one query tests");
+    /// Gives the kernel a moment to get the view's revision, because a query often follows a change.
+    async fn wait_for_programming(&self) {
+        let revision = self.prober.shared.with_view(|view| view.revision);
+        let mut progress = self.prober.progress.clone();
+        let programmed = progress.wait_for(|progress| progress.applied >= revision);
+        // If the wait fails, the results name each Service that is not programmed.
+        let _ = timeout(PROGRAMMING_WAIT, programmed).await;
+    }
+
+    /// Tests a path, and then its endpoints with full-size packets.
+    async fn examine(&self, target: &Target, deadline: Instant) -> Result<Examined, Obstacle> {
+        let key = &target.key;
+        if !self.is_enabled {
+            return Err(Obstacle::ProbesOff);
         }
-        paths
+        let plan = target.plan.as_ref().map_err(|obstacle| *obstacle)?;
+        if !self.prober.is_programmed(&key.service) {
+            return Err(Obstacle::NotProgrammed);
+        }
+
+        let finding = self.path_test(key, plan, deadline).finding_by(deadline).await;
+        // Full-size packets go straight from this node to the endpoints, which is the way only of its own paths.
+        if finding != Finding::Passed || key.scope != Scope::Own {
+            return Ok(Examined { finding, gap: String::new() });
+        }
+        Ok(self.examine_sizes(&plan.controls, deadline).await)
     }
 
-    /// Tests a path, and then its endpoints with full-size packets. Also returns why those were not sent, if so.
-    async fn test_sizes(&self, target: &Target, deadline: Instant) -> (Finding, String) {
-        let finding = self.test(target, deadline).await;
-        let (Finding::Passed, Scope::Own, Ok(plan)) = (&finding, &target.key.scope, &target.plan) else {
-            return (finding, String::new());
-        };
-        let full_size = async |endpoint: &SocketAddr| match self.join_full_size(*endpoint) {
-            Some(test) => timeout_at(deadline, test).await.map_or_else(|_| late(), |end| end.0),
+    /// Fails if full-size packets to one of `endpoints` are lost.
+    async fn examine_sizes(&self, endpoints: &[SocketAddr], deadline: Instant) -> Examined {
+        let test_endpoint = async |endpoint: &SocketAddr| match self.full_size_test(*endpoint) {
+            Some(test) => test.finding_by(deadline).await,
             None => Finding::NotTested("the query has more endpoints than are tested".to_owned()),
         };
         let mut gap = String::new();
-        for found in join_all(plan.controls.iter().map(full_size)).await {
-            match found {
+        for finding in join_all(endpoints.iter().map(test_endpoint)).await {
+            match finding {
                 Finding::Passed => {}
                 Finding::NotTested(reason) => gap = format!("full-size packets were not tested: {reason}"),
-                Finding::Failed(_) => return (found, String::new()),
+                Finding::Failed(_) => return Examined { finding, gap: String::new() },
             }
         }
-        (finding, gap)
+        Examined { finding: Finding::Passed, gap }
     }
 
-    async fn test(&self, Target { key, plan }: &Target, deadline: Instant) -> Finding {
-        let plan = match plan {
-            _ if !self.is_enabled => Err("the agent runs with --path-probes off"),
-            Ok(_) if !self.prober.is_programmed(&key.service) => Err(NOT_PROGRAMMED),
-            plan => plan.as_ref().map_err(|reason| *reason),
-        };
-        let plan = match plan {
-            Ok(plan) => plan,
-            Err(reason) => return Finding::NotTested(reason.to_owned()),
-        };
-        timeout_at(deadline, self.join(key, plan, deadline)).await.map_or_else(|_| late(), |end| end.0)
+    /// Returns the running or recent test of a path, or starts one that ends by `deadline`.
+    fn path_test(&self, key: &Key, plan: &Plan, deadline: Instant) -> Test {
+        let mut tests = self.path_tests.borrow_mut();
+        if let Some(known) = tests.get(key)
+            && known.plan == *plan
+        {
+            return known.test.clone();
+        }
+        let run = test_path(self.prober.clone(), self.permits.clone(), key.clone(), plan.clone());
+        let test = Test::start(async move { timeout_at(deadline, run).await.unwrap_or_else(|_| late()) });
+        tests.insert(key.clone(), PathTest { plan: plan.clone(), test: test.clone() });
+        test
     }
 
     /// Returns the running or recent full-size test of an endpoint's address, or starts one if the limit allows.
-    fn join_full_size(&self, endpoint: SocketAddr) -> Option<Test> {
+    fn full_size_test(&self, endpoint: SocketAddr) -> Option<Test> {
         let mut tests = self.full_size_tests.borrow_mut();
-        if !tests.contains_key(&endpoint.ip()) && tests.len() < MAX_FULL_SIZE_TESTS {
-            let wire = self.prober.wire.clone();
-            let run = async move { full_size::test(&wire, endpoint).await };
-            tests.insert(endpoint.ip(), start(run));
+        if let Some(known) = tests.get(&endpoint.ip()) {
+            return Some(known.clone());
         }
-        tests.get(&endpoint.ip()).cloned()
+        if tests.len() >= MAX_FULL_SIZE_TESTS {
+            return None;
+        }
+        let wire = self.prober.wire.clone();
+        let test = Test::start(async move { full_size::test(&wire, endpoint).await });
+        tests.insert(endpoint.ip(), test.clone());
+        Some(test)
     }
+}
 
-    /// Returns the running or recent test of a path, or starts one.
-    fn join(&self, key: &Key, plan: &Plan, deadline: Instant) -> Test {
-        let mut tests = self.tests.borrow_mut();
-        if let Some((_, test)) = tests.get(key).filter(|(tested, _)| tested == plan) {
-            return test.clone();
-        }
-        let (prober, permits, path) = (self.prober.clone(), self.permits.clone(), (key.clone(), plan.clone()));
-        let run = async move {
-            let _permit = permits.acquire().await;
-            let tested = prober.test(&path.0, &path.1, path.1.backends.burst_size(), FRESH).await;
-            tested.finding.unwrap_or_else(|| Finding::NotTested("the Service changed during the test".to_owned()))
+/// Waits for one of the `permits`, and tests a path with a whole burst.
+async fn test_path(prober: Rc<Prober>, permits: Rc<Semaphore>, key: Key, plan: Plan) -> Finding {
+    // The semaphore is never closed, so this is always a permit.
+    let _permit = permits.acquire().await;
+    let tested = prober.test(&key, &plan, plan.backends.burst_size(), FRESH).await;
+    match tested.finding {
+        Some(finding) => finding,
+        None => Finding::NotTested("the Service changed during the test".to_owned()),
+    }
+}
+
+/// A test that is running or has ended. Any number of queries can wait for it.
+#[derive(Clone)]
+struct Test(Shared<LocalBoxFuture<'static, Ended>>);
+
+#[derive(Clone)]
+struct Ended {
+    finding: Finding,
+    at: Instant,
+}
+
+impl Test {
+    /// Starts a test. It ends, and frees its sockets, even if no query waits for it.
+    fn start(run: impl Future<Output = Finding> + 'static) -> Self {
+        let timed = async move {
+            let finding = run.await;
+            Ended { finding, at: Instant::now() }
         };
-        let test = start(async move { timeout_at(deadline, run).await.unwrap_or_else(|_| late()) });
-        tests.insert(key.clone(), (plan.clone(), test.clone()));
-        test
+        let shared = timed.boxed_local().shared();
+        tokio::task::spawn_local(shared.clone());
+        Self(shared)
     }
-}
 
-/// Starts a test. It ends, and frees its sockets, even if no query waits for it.
-fn start(run: impl Future<Output = Finding> + 'static) -> Test {
-    let test = async move { (run.await, Instant::now()) }.boxed_local().shared();
-    tokio::task::spawn_local(test.clone());
-    test
-}
+    /// Returns whether the test is running, or has recently found evidence.
+    fn is_reusable(&self) -> bool {
+        let Some(ended) = self.0.peek() else {
+            return true;
+        };
+        let has_evidence = !matches!(ended.finding, Finding::NotTested(_));
+        has_evidence && ended.at.elapsed() < REUSE_TIME
+    }
 
-fn is_reusable(test: &Test) -> bool {
-    test.peek().is_none_or(|(finding, ended)| ended.elapsed() < REUSE_TIME && !matches!(finding, Finding::NotTested(_)))
+    /// Waits for the finding, but not beyond `deadline`.
+    async fn finding_by(self, deadline: Instant) -> Finding {
+        match timeout_at(deadline, self.0).await {
+            Ok(ended) => ended.finding,
+            Err(_elapsed) => late(),
+        }
+    }
 }
 
 fn late() -> Finding {
     Finding::NotTested("the test did not finish in time".to_owned())
+}
+
+/// Returns the result for a Service that has no path.
+fn unserved(name: &NamespacedName, this_node: &str) -> PathResult {
+    PathResult {
+        service: name.to_string(),
+        node: this_node.to_owned(),
+        message: "the node serves no address of this Service".to_owned(),
+        ..PathResult::default()
+    }
 }
 
 /// A failure that has outlasted the grace period counts, so the controls only say whose it is.

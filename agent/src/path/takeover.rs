@@ -1,15 +1,20 @@
 //! Chooses which of the addresses that this node would take over are probed in each round. Pure.
+//!
+//! The holders take turns, and so do the addresses of each holder. Once one address has failed, a *sweep* tests the
+//! holder's other addresses without waiting for their turn.
 
-use super::catalog::after;
+use super::catalog::keys_after;
 use crate::announce::watched::WatchedAddress;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// The interval between rounds.
+/// The interval between rounds. With the limits below, that makes 10 probes a second to one holder, and 20 in all.
 pub(super) const ROUND: Duration = Duration::from_millis(200);
 /// Maximum number of probes in a round.
 const PROBES_PER_ROUND: usize = 4;
+/// The number of probes in a turn, if the round has room. Two find a fault sooner that only some connections meet.
+const PROBES_PER_FULL_TURN: usize = 2;
 /// A holder is probed in every round by a first successor, and at least in every third by the others.
 const MAX_ROUNDS_BETWEEN: usize = 3;
 /// Maximum number of addresses that one round takes from a sweep.
@@ -17,36 +22,56 @@ const SWEPT_PER_ROUND: usize = 16;
 
 #[derive(Debug, Default)]
 pub(super) struct Schedule {
+    /// By node name. Each has at least one address.
     holders: BTreeMap<String, Holder>,
+    /// The holder that had the last turn.
     last_holder: Option<String>,
+    /// Counts the rounds, and wraps.
     round: usize,
 }
 
 #[derive(Debug, Default)]
 struct Holder {
-    /// Each with this node's rank for it.
-    addresses: Vec<(IpAddr, usize)>,
+    addresses: Vec<HeldAddress>,
+    /// Counts the holder's turns, and wraps.
     turns: usize,
     /// The addresses that are still to be tested because another one has failed.
     sweep: Vec<IpAddr>,
 }
 
-/// One probe of an address.
+#[derive(Debug)]
+struct HeldAddress {
+    address: IpAddr,
+    /// The number of nodes that take the address over before this one.
+    rank: usize,
+}
+
+/// One test of an address.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Turn {
     pub holder: String,
     pub address: IpAddr,
     /// Counts the visits to this address, so that they can take turns among its ports.
     pub visit: usize,
-    /// The number of handshakes. Two find a fault sooner that only some connections meet.
+    /// The number of handshakes.
     pub probes: usize,
 }
 
+/// An address that a sweep has reached.
+pub(super) struct Swept {
+    pub holder: String,
+    pub address: IpAddr,
+}
+
 impl Schedule {
+    /// Replaces the addresses. A holder that remains keeps its turn and its sweep.
     pub fn set_watched<'a>(&mut self, watched: impl Iterator<Item = &'a WatchedAddress>) {
-        self.holders.values_mut().for_each(|holder| holder.addresses.clear());
+        for holder in self.holders.values_mut() {
+            holder.addresses.clear();
+        }
         for entry in watched {
-            self.holders.entry(entry.holder.clone()).or_default().addresses.push((entry.address, entry.rank));
+            let holder = self.holders.entry(entry.holder.clone()).or_default();
+            holder.addresses.push(HeldAddress { address: entry.address, rank: entry.rank });
         }
         self.holders.retain(|_, holder| !holder.addresses.is_empty());
     }
@@ -55,42 +80,74 @@ impl Schedule {
         self.holders.is_empty()
     }
 
+    /// Begins a round, and returns its turns.
     pub fn next_round(&mut self) -> Vec<Turn> {
         self.round = self.round.wrapping_add(1);
-        let is_due =
-            |name: &&String| self.round.is_multiple_of((self.holders[*name].rank() + 1).min(MAX_ROUNDS_BETWEEN));
-        let due = after(&self.holders, self.last_holder.as_ref()).filter(is_due).take(PROBES_PER_ROUND);
-        let due: Vec<String> = due.cloned().collect();
-        self.last_holder = due.last().cloned().or(self.last_holder.take());
-        let probes = if due.len() * 2 <= PROBES_PER_ROUND { 2 } else { 1 };
-        let turn = |name: String| {
-            let holder = self.holders.get_mut(&name)?;
-            holder.turns = holder.turns.wrapping_add(1);
-            let (address, _) = holder.addresses[holder.turns % holder.addresses.len()];
-            Some(Turn { holder: name, address, visit: holder.turns / holder.addresses.len(), probes })
-        };
-        due.into_iter().filter_map(turn).collect()
+        // If more holders are due than fit, the next round goes on where this one stops.
+        let due: Vec<String> = keys_after(&self.holders, self.last_holder.as_ref())
+            .filter(|name| self.holders[*name].is_due(self.round))
+            .take(PROBES_PER_ROUND)
+            .cloned()
+            .collect();
+        if let Some(last) = due.last() {
+            self.last_holder = Some(last.clone());
+        }
+
+        let has_room = due.len() * PROBES_PER_FULL_TURN <= PROBES_PER_ROUND;
+        let probes = if has_room { PROBES_PER_FULL_TURN } else { 1 };
+        let mut turns = Vec::new();
+        for name in due {
+            if let Some(holder) = self.holders.get_mut(&name) {
+                turns.push(holder.take_turn(name, probes));
+            }
+        }
+        turns
     }
 
     /// Queues the other addresses of a holder, which probably share the fault of `failed`.
     pub fn sweep(&mut self, holder: &str, failed: IpAddr) {
-        if let Some(holder) = self.holders.get_mut(holder).filter(|holder| holder.sweep.is_empty()) {
-            holder.sweep = holder.addresses.iter().map(|(address, _)| *address).filter(|ip| *ip != failed).collect();
+        let Some(holder) = self.holders.get_mut(holder) else {
+            return;
+        };
+        // The failures that a sweep finds must not start it over.
+        if !holder.sweep.is_empty() {
+            return;
+        }
+        for held in &holder.addresses {
+            if held.address != failed {
+                holder.sweep.push(held.address);
+            }
         }
     }
 
-    /// Returns up to `room` of the queued addresses, each with its holder.
-    pub fn take_swept(&mut self, room: usize) -> Vec<(String, IpAddr)> {
-        let queued = self.holders.iter_mut().flat_map(|(name, holder)| {
-            std::iter::from_fn(move || holder.sweep.pop().map(|address| (name.clone(), address)))
-        });
-        queued.take(room.min(SWEPT_PER_ROUND)).collect()
+    /// Returns up to `room` of the queued addresses.
+    pub fn take_swept(&mut self, room: usize) -> Vec<Swept> {
+        let limit = room.min(SWEPT_PER_ROUND);
+        let mut swept = Vec::new();
+        for (name, holder) in &mut self.holders {
+            while swept.len() < limit
+                && let Some(address) = holder.sweep.pop()
+            {
+                swept.push(Swept { holder: name.clone(), address });
+            }
+        }
+        swept
     }
 }
 
 impl Holder {
-    fn rank(&self) -> usize {
-        self.addresses.iter().map(|(_, rank)| *rank).min().unwrap_or(0)
+    /// The sooner this node would take over any of the holder's addresses, the more often the holder is due.
+    fn is_due(&self, round: usize) -> bool {
+        let best_rank = self.addresses.iter().map(|held| held.rank).min().unwrap_or(0);
+        let rounds_between = (best_rank + 1).min(MAX_ROUNDS_BETWEEN);
+        round.is_multiple_of(rounds_between)
+    }
+
+    fn take_turn(&mut self, name: String, probes: usize) -> Turn {
+        self.turns = self.turns.wrapping_add(1);
+        let count = self.addresses.len();
+        let address = self.addresses[self.turns % count].address;
+        Turn { holder: name, address, visit: self.turns / count, probes }
     }
 }
 

@@ -1,5 +1,6 @@
 //! Lists the addresses at which a Service can be probed, how, and why the others cannot. Pure.
 
+use super::obstacle::Obstacle;
 use super::verdict::Backends;
 use crate::announce::interfaces::Interfaces;
 use crate::announce::watched::WatchedAddress;
@@ -15,7 +16,6 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 /// Maximum number of endpoints that get a control probe.
 const MAX_CONTROLS: usize = 8;
-const NO_SOURCE: &str = "the node that sends the probes has no address of this family";
 
 /// Whose rules the probes pass, and why they are sent.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -41,24 +41,34 @@ pub(super) struct Key {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Target {
     pub key: Key,
-    pub plan: Result<Plan, &'static str>,
+    pub plan: Result<Plan, Obstacle>,
 }
 
+/// A path that can be probed.
+#[derive(Clone, Debug)]
+pub(super) struct PlannedPath {
+    pub key: Key,
+    pub plan: Plan,
+}
+
+/// How to probe a path.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Plan {
     /// Set for a LoadBalancer address. Other probes go through the host's stack.
-    pub segment: Option<Segment>,
+    pub segment: Option<EthernetSegment>,
     /// The sources that the Service admits; empty admits all.
     pub source_ranges: Vec<IpNet>,
-    /// Endpoints, at the addresses where this node reaches them.
+    /// The endpoints that get control probes, at the addresses where this node reaches them.
     pub controls: Vec<SocketAddr>,
     pub backends: Backends,
 }
 
 /// This host's place on the Ethernet segment of a LoadBalancer address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Segment {
+pub(super) struct EthernetSegment {
+    /// The LoadBalancer address.
     pub address: IpAddr,
+    /// The index of this host's interface, to which the next three addresses belong.
     pub interface: u32,
     pub own: Mac,
     pub source: IpAddr,
@@ -74,6 +84,7 @@ pub(super) struct Vantage<'a> {
     pub facts: &'a NodeFacts,
     pub zone: &'a str,
     pub interfaces: &'a Interfaces,
+    /// The addresses that this node would take over.
     pub watched: &'a BTreeMap<IpAddr, WatchedAddress>,
 }
 
@@ -85,9 +96,14 @@ impl Scope {
             Self::Peer(node) | Self::Takeover(node) => Some(node),
         }
     }
+
+    pub fn is_takeover(&self) -> bool {
+        matches!(self, Self::Takeover(_))
+    }
 }
 
 impl Key {
+    /// Returns the result of a test of this path, as answers and reports have it.
     pub fn result(&self, this_node: &str, outcome: PathOutcome, message: &str) -> PathResult {
         PathResult {
             service: self.service.to_string(),
@@ -98,39 +114,61 @@ impl Key {
             message: message.to_owned(),
         }
     }
+
+    /// Returns the result for this path if `obstacle` keeps it from being probed.
+    pub fn obstructed(&self, this_node: &str, obstacle: Obstacle) -> PathResult {
+        self.result(this_node, PathOutcome::NotTested, &obstacle.to_string())
+    }
+}
+
+impl Target {
+    /// Returns `None` if the path cannot be probed. Only a query has someone to tell why.
+    pub fn into_planned(self) -> Option<PlannedPath> {
+        let plan = self.plan.ok()?;
+        Some(PlannedPath { key: self.key, plan })
+    }
 }
 
 /// Returns the paths of a Service in `scope`. `node` is the node whose rules they pass.
 pub(super) fn list(
-    (name, service): (&NamespacedName, &ServiceView),
-    (scope, node): (&Scope, &NodeItem),
+    name: &NamespacedName,
+    service: &ServiceView,
+    scope: &Scope,
+    node: &NodeItem,
     vantage: &Vantage<'_>,
 ) -> Vec<Target> {
     let item = service.item();
-    let assignments = if *scope == Scope::Own { Vec::new() } else { assignment::from_item(&item) };
-    let mut lister = Lister { name, item: &item, scope, vantage, targets: Vec::new() };
+    let assignments = match scope {
+        Scope::Own => Vec::new(),
+        Scope::Peer(_) | Scope::Takeover(_) => assignment::from_item(&item),
+    };
     // The other node's name and zone choose the endpoints, and this host's facts say where it reaches them.
-    let other = scope.node().map(|other| NodeFacts { node_name: other.to_owned(), ..vantage.facts.clone() });
+    let other_facts = scope.node().map(|other| NodeFacts { node_name: other.to_owned(), ..vantage.facts.clone() });
+    let facts = other_facts.as_ref().unwrap_or(vantage.facts);
+
+    let mut lister = Lister { name, item: &item, scope, vantage, targets: Vec::new() };
     for family in Family::ALL {
-        let own = match scope {
-            Scope::Takeover(_) => plan_ports(service, vantage.facts, vantage.zone, family),
-            _ => Vec::new(),
-        };
-        let ports = plan_ports(service, other.as_ref().unwrap_or(vantage.facts), &node.zone, family);
+        let ports = plan_ports(service, facts, &node.zone, family);
+        // A successor asks whether it would serve the address better, so its controls are the endpoints that it would
+        // choose itself. Both lists have the Service's ports in the same order.
+        let successor_ports =
+            if scope.is_takeover() { plan_ports(service, vantage.facts, vantage.zone, family) } else { Vec::new() };
         for (index, port) in ports.iter().enumerate() {
             match scope {
                 Scope::Own => lister.add_cluster_ips(port),
                 Scope::Peer(_) => lister.add_node_port(port, node, family),
                 Scope::Takeover(_) => {}
             }
-            for assignment in &assignments {
-                lister.add_load_balancer(port, own.get(index).unwrap_or(port), assignment, family);
+            let control_port = successor_ports.get(index).unwrap_or(port);
+            for assigned in &assignments {
+                lister.add_load_balancer(port, control_port, assigned, family);
             }
         }
     }
     lister.targets
 }
 
+/// Collects the paths of one Service in one scope.
 struct Lister<'a> {
     name: &'a NamespacedName,
     item: &'a ServiceItem,
@@ -141,56 +179,105 @@ struct Lister<'a> {
 
 impl Lister<'_> {
     fn add_cluster_ips(&mut self, port: &PortPlan) {
-        for ip in &port.cluster_ips {
-            let plan = self.plan(PathKind::ClusterIp, port, port).and_then(|plan| self.require_source(*ip, plan));
-            self.push(PathKind::ClusterIp, (*ip, port.port), plan);
+        for &ip in &port.cluster_ips {
+            let plan = self.plan_through_stack(PathKind::ClusterIp, port, ip);
+            self.push(PathKind::ClusterIp, SocketAddr::new(ip, port.port), plan);
         }
     }
 
+    /// Adds the NodePort at the node's first address of `family`, if both exist.
     fn add_node_port(&mut self, port: &PortPlan, node: &NodeItem, family: Family) {
-        let mut addresses = node.addresses.iter().filter_map(|text| text.parse::<IpAddr>().ok());
-        let ip = addresses.find(|ip| Family::from_ip(*ip) == family);
-        let Some((ip, number)) = ip.zip(port.node_port) else { return };
-        let plan = match ip.is_loopback() || self.vantage.facts.node_ips.contains(&ip) {
-            true => Err("the node's address does not lead to another host"),
-            false => self.plan(PathKind::NodePort, port, port).and_then(|plan| self.require_source(ip, plan)),
+        let Some(node_port) = port.node_port else {
+            return;
         };
-        self.push(PathKind::NodePort, (ip, number), plan);
+        let Some(ip) = node.addresses.iter().find_map(|text| parse_in_family(text, family)) else {
+            return;
+        };
+        // Probes to such an address would test this host's rules, and the other node would be blamed.
+        let is_this_host = ip.is_loopback() || self.vantage.facts.node_ips.contains(&ip);
+        let plan = if is_this_host {
+            Err(Obstacle::NodeIsThisHost)
+        } else {
+            self.plan_through_stack(PathKind::NodePort, port, ip)
+        };
+        self.push(PathKind::NodePort, SocketAddr::new(ip, node_port), plan);
     }
 
+    /// Adds an assigned address if it is of `family`, and if the scope's node owns or holds it.
     fn add_load_balancer(
         &mut self,
         port: &PortPlan,
-        controls: &PortPlan,
+        control_port: &PortPlan,
         assigned: &AddressAssignment,
         family: Family,
     ) {
-        let Some(ip) = assigned.ip.parse().ok().filter(|ip| Family::from_ip(*ip) == family) else { return };
-        let watched = self.vantage.watched.get(&ip).filter(|watched| Some(&*watched.holder) == self.scope.node());
-        let is_in_scope = match self.scope {
-            Scope::Peer(node) => assigned.nodes.contains(node),
-            _ => watched.is_some(),
-        };
-        if !is_in_scope {
+        let Some(ip) = parse_in_family(&assigned.ip, family) else {
             return;
-        }
-        let segment = match assigned {
-            AddressAssignment { routed: true, .. } => Err("a routed address can be tested only from beyond the router"),
-            AddressAssignment { probing: true, .. } => Err("the address is not announced yet"),
-            _ if !port.load_balancer_ips.contains(&ip) => Err("the address is not served on this port"),
-            _ => self.segment(ip, assigned, watched).ok_or("the node that sends the probes is on another segment"),
         };
-        let plan = self.plan(PathKind::LoadBalancer, port, controls);
-        let plan = plan.and_then(|plan| Ok(Plan { segment: Some(segment?), ..plan }));
-        self.push(PathKind::LoadBalancer, (ip, port.port), plan);
+        let is_in_scope = match self.scope {
+            Scope::Own => false,
+            Scope::Peer(node) => assigned.nodes.contains(node),
+            // After a takeover, the holder need not be the owner that the view names.
+            Scope::Takeover(_) => self.watched(ip).is_some(),
+        };
+        if is_in_scope {
+            let plan = self.plan_as_frames(port, control_port, assigned, ip);
+            self.push(PathKind::LoadBalancer, SocketAddr::new(ip, port.port), plan);
+        }
     }
 
-    fn segment(&self, ip: IpAddr, assigned: &AddressAssignment, watched: Option<&WatchedAddress>) -> Option<Segment> {
+    /// Returns what the announcer knows of `ip`, if the scope's node is its holder.
+    fn watched(&self, ip: IpAddr) -> Option<&WatchedAddress> {
+        let node = self.scope.node()?;
+        self.vantage.watched.get(&ip).filter(|watched| watched.holder == node)
+    }
+
+    fn plan_through_stack(&self, kind: PathKind, port: &PortPlan, destination: IpAddr) -> Result<Plan, Obstacle> {
+        let plan = self.plan_port(kind, port, port)?;
+        let is_of_family = |ip: &IpAddr| ip.is_ipv4() == destination.is_ipv4();
+        let has_source = self.vantage.facts.node_ips.iter().any(is_of_family)
+            || self.vantage.interfaces.addresses().iter().any(is_of_family);
+        if !has_source {
+            return Err(Obstacle::NoSourceAddress);
+        }
+        Ok(plan)
+    }
+
+    fn plan_as_frames(
+        &self,
+        port: &PortPlan,
+        control_port: &PortPlan,
+        assigned: &AddressAssignment,
+        ip: IpAddr,
+    ) -> Result<Plan, Obstacle> {
+        let plan = self.plan_port(PathKind::LoadBalancer, port, control_port)?;
+        if assigned.routed {
+            return Err(Obstacle::Routed);
+        }
+        if assigned.probing {
+            return Err(Obstacle::NotAnnounced);
+        }
+        if !port.load_balancer_ips.contains(&ip) {
+            return Err(Obstacle::NotServedOnPort);
+        }
+        let segment = self.segment(ip, assigned).ok_or(Obstacle::OtherSegment)?;
+        Ok(Plan { segment: Some(segment), ..plan })
+    }
+
+    /// Returns `None` if this host has no usable interface on the segment of `ip`.
+    fn segment(&self, ip: IpAddr, assigned: &AddressAssignment) -> Option<EthernetSegment> {
         let interfaces = self.vantage.interfaces;
-        let mut selected = interfaces.select(ip, &assigned.interfaces).into_iter().map(|attachment| attachment.index);
-        let interface = watched.map(|watched| watched.interface);
-        let interface = interface.or_else(|| selected.find(|index| interfaces.is_on_link(*index, ip)))?;
-        Some(Segment {
+        let watched = self.watched(ip);
+        let interface = match watched {
+            // The announcer hears the holder there, whatever the interface's subnets are.
+            Some(watched) => watched.interface,
+            None => {
+                let selected = interfaces.select(ip, &assigned.interfaces);
+                let on_link = selected.iter().find(|attachment| interfaces.is_on_link(attachment.index, ip))?;
+                on_link.index
+            }
+        };
+        Some(EthernetSegment {
             address: ip,
             interface,
             own: interfaces.mac(interface)?,
@@ -201,44 +288,53 @@ impl Lister<'_> {
         })
     }
 
-    /// Plans probes of `port`, with the endpoints of `controls` as controls.
-    fn plan(&self, kind: PathKind, port: &PortPlan, controls: &PortPlan) -> Result<Plan, &'static str> {
-        let (backends, controls, source_ranges) = match kind {
-            PathKind::ClusterIp => (port.internal_backends(), controls.internal_backends(), Vec::new()),
-            _ => (port.external_backends(), controls.external_backends(), port.source_ranges.clone()),
-        };
+    /// Plans probes of `port` at any address of this kind, with the endpoints of `control_port` as controls.
+    fn plan_port(&self, kind: PathKind, port: &PortPlan, control_port: &PortPlan) -> Result<Plan, Obstacle> {
         if port.protocol != Protocol::Tcp {
-            return Err("only TCP ports can be probed");
-        } else if !port.has_endpoints {
-            return Err("the Service has no ready endpoint for this port and family");
-        } else if backends.is_empty() || controls.is_empty() {
-            return Err("the traffic policy is Local, and the node has no ready endpoint");
+            return Err(Obstacle::NotTcp);
         }
-        let spread = controls.iter().step_by(controls.len().div_ceil(MAX_CONTROLS));
+        if !port.has_endpoints {
+            return Err(Obstacle::NoEndpoints);
+        }
+
+        // Internal and external traffic each have their own policy, and source ranges concern only the latter.
+        let is_internal = kind == PathKind::ClusterIp;
+        let backends = if is_internal { port.internal_backends() } else { port.external_backends() };
+        let candidates = if is_internal { control_port.internal_backends() } else { control_port.external_backends() };
+        let source_ranges = if is_internal { Vec::new() } else { port.source_ranges.clone() };
+        // The port has endpoints, so only a `Local` policy can leave a node without any.
+        if backends.is_empty() || candidates.is_empty() {
+            return Err(Obstacle::NoLocalEndpoint);
+        }
+
+        // The controls of a large Service are spread evenly over its endpoints.
+        let step = candidates.len().div_ceil(MAX_CONTROLS);
+        let controls = candidates.iter().step_by(step).map(|backend| backend.address).collect();
         let ejection = self.item.annotations.get(annotations::OUTLIER_EJECTION);
         let backends = Backends {
             count: backends.len(),
             are_ejected: ejection.is_none_or(|value| value != "false"),
             are_sticky: port.affinity_seconds.is_some(),
         };
-        Ok(Plan { segment: None, source_ranges, controls: spread.map(|backend| backend.address).collect(), backends })
+        Ok(Plan { segment: None, source_ranges, controls, backends })
     }
 
-    fn require_source(&self, destination: IpAddr, plan: Plan) -> Result<Plan, &'static str> {
-        let is_of_family = |ip: &IpAddr| ip.is_ipv4() == destination.is_ipv4();
-        let has_source = self.vantage.facts.node_ips.iter().any(is_of_family)
-            || self.vantage.interfaces.addresses().iter().any(is_of_family);
-        if has_source { Ok(plan) } else { Err(NO_SOURCE) }
-    }
-
-    fn push(&mut self, kind: PathKind, address: (IpAddr, u16), plan: Result<Plan, &'static str>) {
-        let key = Key { scope: self.scope.clone(), service: self.name.clone(), kind, address: address.into() };
-        // A TCP and a UDP port may have the same number. The address then stands for the TCP port.
-        match self.targets.iter_mut().find(|target| (target.key.kind, target.key.address) == (kind, key.address)) {
-            Some(target) => target.plan = target.plan.clone().or(plan),
-            None => self.targets.push(Target { key, plan }),
+    fn push(&mut self, kind: PathKind, address: SocketAddr, plan: Result<Plan, Obstacle>) {
+        let key = Key { scope: self.scope.clone(), service: self.name.clone(), kind, address };
+        let Some(listed) = self.targets.iter_mut().find(|target| target.key == key) else {
+            self.targets.push(Target { key, plan });
+            return;
+        };
+        // A TCP and a UDP port may have the same number. The address then stands for the one that can be probed.
+        if listed.plan.is_err() {
+            listed.plan = plan;
         }
     }
+}
+
+/// Returns `None` for text that is not an address of `family`, and so nothing to probe in that family.
+fn parse_in_family(text: &str, family: Family) -> Option<IpAddr> {
+    text.parse().ok().filter(|ip| Family::from_ip(*ip) == family)
 }
 
 #[cfg(test)]
@@ -262,7 +358,7 @@ mod tests {
             Ok(plan) => format!("{} {:?}", target.key.address, plan.controls),
             Err(reason) => format!("{} {reason}", target.key.address),
         };
-        list((&name("web"), &service(item)), (scope, &node), &vantage).into_iter().map(describe).collect()
+        list(&name("web"), &service(item), scope, &node, &vantage).into_iter().map(describe).collect()
     }
 
     #[test]
