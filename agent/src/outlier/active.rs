@@ -6,20 +6,22 @@ use std::collections::{BTreeSet, VecDeque};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// Minimum time between two batches of checks.
+/// Minimum time between two batches of checks. With three checks in a batch, it gives the limit of 30 a second.
 const BATCH_INTERVAL: Duration = Duration::from_millis(100);
 /// Number of endpoints in use in a batch. It also has one of all the endpoints.
 const IN_USE_PER_BATCH: usize = 2;
-/// Minimum duration of a round over the endpoints in use, and over all endpoints.
+/// Minimum duration of a round over the endpoints in use, so that none is checked more often in a small cluster.
 const IN_USE_ROUND: Duration = Duration::from_millis(500);
+/// Minimum duration of a round over all endpoints.
 const FULL_ROUND: Duration = Duration::from_secs(5);
 
 /// Two rounds of checks: a quick one over the endpoints that have connections, and a slow one over all.
 pub(super) struct ActiveChecks {
+    /// The endpoints that have connections.
     in_use: BTreeSet<SocketAddr>,
     /// The rest of the current round over `in_use`.
     queue: VecDeque<SocketAddr>,
-    /// The last endpoint of the current round over all, or `None` between rounds.
+    /// The endpoint that the round over all has reached, or `None` between rounds.
     cursor: Option<SocketAddr>,
     next_batch_at: Instant,
     next_in_use_round_at: Instant,
@@ -43,7 +45,9 @@ impl ActiveChecks {
         self.in_use = endpoints;
     }
 
-    /// Returns the endpoints to check now. `next_after` steps through all endpoints.
+    /// Returns the endpoints to check now.
+    ///
+    /// `next_after` steps through all endpoints. It returns the first one for `None`, and `None` after the last one.
     pub(super) fn take_due(
         &mut self,
         now: Instant,
@@ -53,17 +57,26 @@ impl ActiveChecks {
             return Vec::new();
         }
         self.next_batch_at = now + BATCH_INTERVAL;
+
+        // The quick round. In a large cluster it takes longer than its minimum, since the batches do not grow.
         if self.queue.is_empty() && now >= self.next_in_use_round_at {
             self.queue.extend(&self.in_use);
             self.next_in_use_round_at = now + IN_USE_ROUND;
         }
+        let count = self.queue.len().min(IN_USE_PER_BATCH);
+        let mut batch: Vec<SocketAddr> = self.queue.drain(..count).collect();
+
+        // The slow round.
         if self.cursor.is_some() {
             self.cursor = next_after(self.cursor);
         } else if now >= self.next_full_round_at {
             self.cursor = next_after(None);
             self.next_full_round_at = now + FULL_ROUND;
         }
-        self.queue.drain(..self.queue.len().min(IN_USE_PER_BATCH)).chain(self.cursor).collect()
+        if let Some(endpoint) = self.cursor {
+            batch.push(endpoint);
+        }
+        batch
     }
 }
 

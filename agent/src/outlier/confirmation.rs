@@ -6,6 +6,8 @@
 //!
 //! An endpoint on this node that refuses needs no witness if it serves external traffic with the `Local` policy. The
 //! address has to move then, also to a node that this one cannot reach.
+//!
+//! If the suspect accepts an attempt, the caller drops the confirmation, whatever its stage.
 
 use crate::outlier::attempts::{ATTEMPT_TIMEOUT, AttemptId, Attempts};
 use crate::outlier::detector::{Detector, Reason};
@@ -26,13 +28,22 @@ const FINAL_WAIT: Duration = Duration::from_millis(5);
 /// A confirmation without a witness ends after this long.
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(3);
 
+/// The stages of a confirmation, in the order in which it passes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
-    Before,
+    /// The first attempts are being made.
+    BeforeWitness,
+    /// Those have failed or are unanswered, and no other endpoint has accepted since.
     NeedsWitness,
-    /// The witness has accepted. Only the attempts from this ID on count.
-    After(SocketAddr, AttemptId),
+    /// The witness has accepted, and the suspect is tried again.
+    AfterWitness {
+        witness: SocketAddr,
+        /// Only the attempts from this ID on started after the witness accepted.
+        first_attempt: AttemptId,
+    },
+    /// The time of the last attempt is over. See [`FINAL_WAIT`].
     FinalWait,
+    /// An attempt has failed with an error that settles the matter.
     Failed(Reason),
 }
 
@@ -40,6 +51,7 @@ enum Stage {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Failing(Reason),
+    /// No other endpoint accepts either, so the fault may be this node's.
     NoWitness,
 }
 
@@ -51,11 +63,15 @@ pub(super) struct Confirmation {
     pub(super) started_at: Instant,
     /// Where a witness may be found.
     pub(super) groups: Vec<Group>,
+    /// Attempts with a smaller ID started before this confirmation.
     first_attempt: AttemptId,
     stage: Stage,
+    /// The number of attempts that this stage has yet to make.
     attempts_left: u32,
-    /// When the next attempt is due, or else when the last one was made.
-    at: Instant,
+    /// When the next attempt is due, if one is left.
+    next_attempt_at: Instant,
+    /// When the wait for responses began, if no attempt is left.
+    waiting_since: Instant,
 }
 
 impl Confirmation {
@@ -69,57 +85,83 @@ impl Confirmation {
     ) -> Self {
         let first_attempt = attempts.next_id();
         attempts.start(suspect, now);
-        let (stage, attempts_left) = (Stage::Before, ATTEMPTS - 1);
-        Self { unanswered_since, started_at: now, groups, first_attempt, stage, attempts_left, at: now + STAGGER }
+        Self {
+            unanswered_since,
+            started_at: now,
+            groups,
+            first_attempt,
+            stage: Stage::BeforeWitness,
+            attempts_left: ATTEMPTS - 1,
+            next_attempt_at: now + STAGGER,
+            waiting_since: now,
+        }
     }
 
     pub(super) fn needs_witness(&self) -> bool {
         self.stage == Stage::NeedsWitness
     }
 
-    /// Records that the suspect has failed an attempt.
+    /// Records that the suspect has failed the attempt `id`. `is_external_local` says whether it is on this node and
+    /// serves external traffic with the `Local` policy.
     pub(super) fn on_failure(&mut self, id: AttemptId, reason: Reason, is_external_local: bool) {
+        // An error is not a lost packet, so one ends the stage, unless its attempt is older than the stage.
         match self.stage {
-            Stage::Before if id >= self.first_attempt && is_external_local && reason == Reason::Refused => {
+            Stage::BeforeWitness if id >= self.first_attempt => {
+                if is_external_local && reason == Reason::Refused {
+                    self.stage = Stage::Failed(reason);
+                } else {
+                    self.stage = Stage::NeedsWitness;
+                }
+            }
+            Stage::AfterWitness { first_attempt, .. } if id >= first_attempt => {
                 self.stage = Stage::Failed(reason);
             }
-            Stage::Before if id >= self.first_attempt => self.stage = Stage::NeedsWitness,
-            Stage::After(_, first) if id >= first => self.stage = Stage::Failed(reason),
             _ => {}
         }
     }
 
     /// Records that another endpoint of one of the groups has accepted the attempt `id`.
     pub(super) fn on_witness(&mut self, witness: SocketAddr, id: AttemptId, attempts: &Attempts, now: Instant) {
-        if self.needs_witness() && id > self.first_attempt {
-            self.attempts_left = if now > self.started_at + MAX_ATTEMPT_AGE { 2 * ATTEMPTS } else { ATTEMPTS };
-            (self.stage, self.at) = (Stage::After(witness, attempts.next_id()), now);
+        // A witness must come between the suspect's failures, so its attempt must be later than the suspect's first.
+        if !self.needs_witness() || id <= self.first_attempt {
+            return;
+        }
+        self.stage = Stage::AfterWitness { witness, first_attempt: attempts.next_id() };
+        self.next_attempt_at = now;
+        self.attempts_left = ATTEMPTS;
+        if now > self.started_at + MAX_ATTEMPT_AGE {
+            // These replace the attempts from before the witness.
+            self.attempts_left += ATTEMPTS;
         }
     }
 
     /// Gives the last attempt the time for which the agent did not run, since it may have left late.
     pub(super) fn postpone(&mut self, delay: Duration) {
         if self.attempts_left == 0 {
-            self.at += delay;
+            self.waiting_since += delay;
         }
     }
 
     /// Returns when [`Self::advance`] has something to do.
     pub(super) fn due_at(&self, suspect: SocketAddr, detector: &Detector) -> Instant {
         match self.stage {
+            Stage::BeforeWitness | Stage::AfterWitness { .. } if self.attempts_left > 0 => self.next_attempt_at,
+            // This wait can be short, because its end is no verdict and the attempts stay in flight.
+            Stage::BeforeWitness => self.waiting_since + STAGGER,
             Stage::NeedsWitness => self.started_at + WITNESS_TIMEOUT,
-            Stage::Failed(_) => self.started_at,
-            Stage::FinalWait => self.at + FINAL_WAIT,
-            _ if self.attempts_left > 0 => self.at,
-            Stage::Before => self.at + STAGGER,
-            Stage::After(witness, _) => {
+            Stage::AfterWitness { witness, .. } => {
+                // The suspect may never have been measured, while the witness just was.
                 let rtt = detector.rtt(suspect).max(detector.rtt(witness));
-                self.at + (rtt * 2).clamp(MIN_RESPONSE_TIME, ATTEMPT_TIMEOUT)
+                let response_time = (rtt * 2).clamp(MIN_RESPONSE_TIME, ATTEMPT_TIMEOUT);
+                self.waiting_since + response_time
             }
+            Stage::FinalWait => self.waiting_since + FINAL_WAIT,
+            // The verdict is due at once.
+            Stage::Failed(_) => self.started_at,
         }
     }
 
-    /// Makes the attempt that is due, or returns the verdict.
+    /// Makes the attempt that is due, moves to the next stage, or returns the verdict.
     pub(super) fn advance(
         &mut self,
         suspect: SocketAddr,
@@ -131,17 +173,25 @@ impl Confirmation {
             return None;
         }
         match self.stage {
-            Stage::NeedsWitness => return Some(Verdict::NoWitness),
-            Stage::Failed(reason) => return Some(Verdict::Failing(reason)),
-            Stage::FinalWait => return Some(Verdict::Failing(Reason::Timeout)),
-            _ if self.attempts_left > 0 => {
+            Stage::BeforeWitness | Stage::AfterWitness { .. } if self.attempts_left > 0 => {
                 attempts.start(suspect, now);
                 self.attempts_left -= 1;
-                self.at = if self.attempts_left > 0 { now + STAGGER } else { now };
+                self.next_attempt_at = now + STAGGER;
+                self.waiting_since = now;
+                None
             }
-            Stage::Before => self.stage = Stage::NeedsWitness,
-            Stage::After(..) => (self.stage, self.at) = (Stage::FinalWait, now),
+            Stage::BeforeWitness => {
+                self.stage = Stage::NeedsWitness;
+                None
+            }
+            Stage::NeedsWitness => Some(Verdict::NoWitness),
+            Stage::AfterWitness { .. } => {
+                self.stage = Stage::FinalWait;
+                self.waiting_since = now;
+                None
+            }
+            Stage::FinalWait => Some(Verdict::Failing(Reason::Timeout)),
+            Stage::Failed(reason) => Some(Verdict::Failing(reason)),
         }
-        None
     }
 }

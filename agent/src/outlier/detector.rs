@@ -1,26 +1,40 @@
 //! Remembers what probes have found about each endpoint, and when it may be probed again. Pure; callers pass the time.
+//!
+//! An endpoint that leaves a client's SYN unanswered is a *suspect*. Its *confirmation* ends in a false alarm or in a
+//! [`Failure`]. A failing endpoint gets *readmission probes* after a *hold time*, until it accepts one.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// An endpoint is suspected once a SYN has been unanswered for twice its round-trip time, within these limits.
-pub(super) const SUSPICION_DELAY: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(2));
-/// First and longest pause after a suspicion that was not confirmed.
-const FALSE_ALARM_PAUSE: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(2));
-/// False alarms that are further apart than this do not lengthen the pause.
+/// An endpoint is suspected once a SYN has been unanswered for twice its round-trip time, and at least this long.
+pub(super) const MIN_SUSPICION_DELAY: Duration = Duration::from_millis(100);
+/// However slow an endpoint has been, it is suspected after this long, while the kernel still remembers the SYN.
+const MAX_SUSPICION_DELAY: Duration = Duration::from_secs(2);
+/// Pause after a suspicion that was not confirmed. It doubles with each further one.
+const FIRST_FALSE_ALARM_PAUSE: Duration = Duration::from_millis(250);
+/// The longest such pause, and so the most that false alarms delay the suspicion of a real failure.
+const MAX_FALSE_ALARM_PAUSE: Duration = Duration::from_secs(2);
+/// A false alarm that comes this long after the end of the last pause gets the first pause again.
 const FALSE_ALARM_MEMORY: Duration = Duration::from_secs(5);
-/// Shortest and longest time before the first readmission probe. It doubles when an endpoint fails again.
-const HOLD_TIME: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(30));
+/// Time before the first readmission probe. It doubles when an endpoint fails again, so one that flaps stays out.
+const FIRST_HOLD_TIME: Duration = Duration::from_secs(1);
+/// The longest hold time.
+const MAX_HOLD_TIME: Duration = Duration::from_secs(30);
 /// An endpoint that has worked for this long has the shortest hold time again.
 const FAILURE_MEMORY: Duration = Duration::from_secs(60);
-/// First and longest interval between readmission probes that fail.
-const PROBE_INTERVAL: (Duration, Duration) = (Duration::from_secs(1), Duration::from_secs(8));
+/// Interval after the first readmission probe. It doubles with each one that fails.
+const FIRST_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// The longest such interval, and so the most that a recovery goes unnoticed after the hold time.
+const MAX_PROBE_INTERVAL: Duration = Duration::from_secs(8);
 /// A silent endpoint gets connections again after this long, in case only the agent's probes are dropped. If it is
 /// still silent, those connections are rescued.
 const MAX_TIMEOUT_EJECTION: Duration = Duration::from_secs(600);
-/// Interval between the probes of an endpoint that nothing replaces: at first, and after [`LONG_OUTAGE`].
-const OUTAGE_PROBE_INTERVAL: (Duration, Duration) = (Duration::from_millis(250), Duration::from_secs(1));
+/// Interval between the probes of an endpoint that nothing replaces. It is short, because clients fail meanwhile.
+const OUTAGE_PROBE_INTERVAL: Duration = Duration::from_millis(250);
+/// The same after [`LONG_OUTAGE`].
+const LONG_OUTAGE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// An outage that has lasted this long is probed less often.
 const LONG_OUTAGE: Duration = Duration::from_secs(60);
 /// Maximum number of failing endpoints. Further ones are not probed.
 const MAX_FAILING: usize = 1_000;
@@ -58,12 +72,31 @@ pub(super) enum Outcome {
     Inconclusive,
 }
 
+/// An endpoint that has left a client's SYN unanswered for too long.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Suspect {
+    pub(super) endpoint: SocketAddr,
+    pub(super) unanswered_since: Instant,
+}
+
+/// A readmission probe that is due. The derived order puts the most overdue first.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct DueProbe {
+    due_at: Instant,
+    pub(super) endpoint: SocketAddr,
+    /// Whether a traffic policy has no ready replacement for the endpoint.
+    pub(super) is_missed: bool,
+}
+
 /// A confirmed failure.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Failure {
     pub(super) reason: Reason,
+    /// When it was confirmed.
     pub(super) since: Instant,
+    /// When the last attempt to the endpoint started.
     pub(super) probed_at: Instant,
+    /// When the next regular readmission probe is due.
     next_probe_at: Instant,
     /// The number of probes that were made when they were due.
     probes: u32,
@@ -74,7 +107,7 @@ pub(super) struct Failure {
 impl Failure {
     /// Returns whether the last probe is old enough to be repeated because other endpoints fail.
     pub(super) fn may_be_probed_early(&self, now: Instant) -> bool {
-        now >= self.probed_at + OUTAGE_PROBE_INTERVAL.0
+        now >= self.probed_at + OUTAGE_PROBE_INTERVAL
     }
 }
 
@@ -82,12 +115,26 @@ impl Failure {
 #[derive(Clone, Copy, Debug)]
 struct History {
     probed_at: Instant,
+    /// The duration of the last successful probe, or zero.
     rtt: Duration,
-    /// The number of false alarms in quick succession, and when the last one ended.
-    false_alarms: (u32, Instant),
+    false_alarms: Streak,
+    /// The end of the pause after the last false alarm.
     quiet_until: Instant,
-    /// The number of failures in quick succession, and when the last one ended.
-    recovered: Option<(u32, Instant)>,
+    failures: Streak,
+}
+
+/// Events of one kind in quick succession.
+#[derive(Clone, Copy, Debug)]
+struct Streak {
+    count: u32,
+    /// When the last one ended, or when it began if it still lasts.
+    last_at: Instant,
+}
+
+impl Streak {
+    fn empty(now: Instant) -> Self {
+        Self { count: 0, last_at: now }
+    }
 }
 
 /// The health of the endpoints that were ever suspected.
@@ -98,6 +145,7 @@ pub(super) struct Detector {
 }
 
 impl Detector {
+    /// Returns the endpoint's failure, if it is failing.
     pub(super) fn failure(&self, endpoint: SocketAddr) -> Option<Failure> {
         self.failing.get(&endpoint).copied()
     }
@@ -109,45 +157,63 @@ impl Detector {
 
     /// Returns the duration of the endpoint's last successful probe, or zero if none is remembered.
     pub(super) fn rtt(&self, endpoint: SocketAddr) -> Duration {
-        self.histories.get(&endpoint).map_or(Duration::ZERO, |history| history.rtt)
+        match self.histories.get(&endpoint) {
+            Some(history) => history.rtt,
+            None => Duration::ZERO,
+        }
     }
 
     /// Returns those of the `unanswered` endpoints that have been silent for too long, the least recently probed first.
-    pub(super) fn suspects(
-        &self,
-        unanswered: &BTreeMap<SocketAddr, Instant>,
-        now: Instant,
-    ) -> Vec<(SocketAddr, Instant)> {
-        let is_suspect = |(endpoint, since): &(SocketAddr, Instant)| {
-            self.may_confirm(*endpoint, now)
-                && now >= *since + (self.rtt(*endpoint) * 2).clamp(SUSPICION_DELAY.0, SUSPICION_DELAY.1)
-        };
-        let mut suspects: Vec<_> = unanswered.iter().map(|(at, since)| (*at, *since)).filter(is_suspect).collect();
-        suspects.sort_by_cached_key(|(endpoint, _)| self.histories.get(endpoint).map(|history| history.probed_at));
+    pub(super) fn suspects(&self, unanswered: &BTreeMap<SocketAddr, Instant>, now: Instant) -> Vec<Suspect> {
+        let mut suspects = Vec::new();
+        for (&endpoint, &unanswered_since) in unanswered {
+            if self.may_confirm(endpoint, now) && now >= unanswered_since + self.suspicion_delay(endpoint) {
+                suspects.push(Suspect { endpoint, unanswered_since });
+            }
+        }
+        // Confirmations have a rate limit, so the suspects take turns. Those that were never probed sort first.
+        suspects.sort_by_cached_key(|suspect| {
+            let history = self.histories.get(&suspect.endpoint)?;
+            Some(history.probed_at)
+        });
         suspects
+    }
+
+    /// Returns how long the endpoint may leave a SYN unanswered.
+    fn suspicion_delay(&self, endpoint: SocketAddr) -> Duration {
+        (self.rtt(endpoint) * 2).clamp(MIN_SUSPICION_DELAY, MAX_SUSPICION_DELAY)
     }
 
     /// Returns whether a confirmation of the endpoint may start.
     pub(super) fn may_confirm(&self, endpoint: SocketAddr, now: Instant) -> bool {
-        !self.failing.contains_key(&endpoint)
-            && self.failing.len() < MAX_FAILING
-            && self.histories.get(&endpoint).is_none_or(|history| now >= history.quiet_until)
+        if self.failing.contains_key(&endpoint) || self.failing.len() >= MAX_FAILING {
+            return false;
+        }
+        match self.histories.get(&endpoint) {
+            Some(history) => now >= history.quiet_until,
+            None => true,
+        }
     }
 
     /// Records that a confirmation has started, so that other suspects go first next time.
     pub(super) fn mark_suspected(&mut self, endpoint: SocketAddr, now: Instant) {
-        self.history(endpoint, now);
+        self.touch_history(endpoint, now);
     }
 
     /// Records that the suspicion about a SYN from `unanswered_since` was not confirmed.
     pub(super) fn record_false_alarm(&mut self, endpoint: SocketAddr, unanswered_since: Instant, now: Instant) {
-        let history = self.history(endpoint, now);
-        let (count, last_at) = history.false_alarms;
-        let count = if now >= history.quiet_until + FALSE_ALARM_MEMORY { 0 } else { count };
+        let history = self.touch_history(endpoint, now);
+        let alarms = &mut history.false_alarms;
+        if now >= history.quiet_until + FALSE_ALARM_MEMORY {
+            alarms.count = 0;
+        }
         // The kernel keeps reporting one SYN until a client is answered. That must not delay the next real failure.
-        let count = if count == 0 || unanswered_since > last_at { count.saturating_add(1) } else { count };
-        history.false_alarms = (count, now);
-        history.quiet_until = now + back_off(FALSE_ALARM_PAUSE, count - 1);
+        let is_new_syn = unanswered_since > alarms.last_at;
+        if alarms.count == 0 || is_new_syn {
+            alarms.count = alarms.count.saturating_add(1);
+        }
+        alarms.last_at = now;
+        history.quiet_until = now + back_off(FIRST_FALSE_ALARM_PAUSE, MAX_FALSE_ALARM_PAUSE, alarms.count - 1);
     }
 
     /// Records a confirmed failure. Returns `false` if there is no room for it.
@@ -155,12 +221,20 @@ impl Detector {
         if self.failing.len() >= MAX_FAILING {
             return false;
         }
-        let history = self.history(endpoint, now);
-        let repeats = history.recovered.filter(|(_, at)| now < *at + FAILURE_MEMORY).map_or(0, |(count, _)| count);
-        (history.recovered, history.false_alarms) = (Some((repeats.saturating_add(1), now)), (0, now));
-        let next_probe_at = now + back_off(HOLD_TIME, repeats);
-        let release_at = (reason == Reason::Timeout).then_some(now + MAX_TIMEOUT_EJECTION);
-        let failure = Failure { reason, since: now, probed_at: now, next_probe_at, probes: 0, release_at };
+        let history = self.touch_history(endpoint, now);
+        let has_failed_recently = now < history.failures.last_at + FAILURE_MEMORY;
+        let earlier_failures = if has_failed_recently { history.failures.count } else { 0 };
+        history.failures = Streak { count: earlier_failures.saturating_add(1), last_at: now };
+        history.false_alarms = Streak::empty(now);
+
+        let hold_time = back_off(FIRST_HOLD_TIME, MAX_HOLD_TIME, earlier_failures);
+        let release_at = match reason {
+            // Only silence can mean that a firewall drops the probes and passes the clients.
+            Reason::Timeout => Some(now + MAX_TIMEOUT_EJECTION),
+            Reason::Refused | Reason::Unreachable => None,
+        };
+        let failure =
+            Failure { reason, since: now, probed_at: now, next_probe_at: now + hold_time, probes: 0, release_at };
         self.failing.insert(endpoint, failure);
         true
     }
@@ -169,46 +243,63 @@ impl Detector {
     pub(super) fn record_acceptance(&mut self, endpoint: SocketAddr, rtt: Duration, now: Instant) -> bool {
         let was_failing = self.end_failure(endpoint, now);
         // Active checks visit every endpoint, and most have nothing worth remembering.
-        if rtt * 2 >= SUSPICION_DELAY.0 || self.histories.contains_key(&endpoint) {
-            self.history(endpoint, now).rtt = rtt;
+        let is_distant = rtt * 2 >= MIN_SUSPICION_DELAY;
+        if is_distant || self.histories.contains_key(&endpoint) {
+            self.touch_history(endpoint, now).rtt = rtt;
         }
         was_failing
     }
 
     /// Records that a probe has failed, if the endpoint is failing.
     pub(super) fn record_failed_probe(&mut self, endpoint: SocketAddr, reason: Reason, now: Instant) {
-        // A refusal shows that the probes are not dropped.
-        if let Some(failure) = self.failing.get_mut(&endpoint).filter(|_| reason == Reason::Refused) {
-            failure.release_at = failure.release_at.map(|_| now + MAX_TIMEOUT_EJECTION);
+        let Some(failure) = self.failing.get_mut(&endpoint) else { return };
+        // A refusal shows that the probes are not dropped, so the release can wait.
+        if reason == Reason::Refused && failure.release_at.is_some() {
+            failure.release_at = Some(now + MAX_TIMEOUT_EJECTION);
         }
     }
 
     /// Ends the failures of the endpoints that have been silent for [`MAX_TIMEOUT_EJECTION`], and returns them.
     pub(super) fn release_silent(&mut self, now: Instant) -> Vec<SocketAddr> {
-        let overdue = self.failing.iter().filter(|(_, failure)| failure.release_at.is_some_and(|at| at <= now));
-        let mut overdue: Vec<SocketAddr> = overdue.map(|(endpoint, _)| *endpoint).collect();
-        overdue.retain(|endpoint| self.end_failure(*endpoint, now));
-        overdue
+        let mut released = Vec::new();
+        for (&endpoint, failure) in &self.failing {
+            if failure.release_at.is_some_and(|at| at <= now) {
+                released.push(endpoint);
+            }
+        }
+        for &endpoint in &released {
+            self.end_failure(endpoint, now);
+        }
+        released
     }
 
-    /// Returns the failing endpoints to probe now, the most overdue first, and whether each is among the `missed` ones.
-    /// Those do not wait for their hold time.
-    pub(super) fn due_probes(&self, missed: &BTreeSet<SocketAddr>, now: Instant) -> Vec<(SocketAddr, bool)> {
-        let with_time = |(endpoint, failure): (&SocketAddr, &Failure)| {
-            let is_missed = missed.contains(endpoint);
-            let early = is_missed.then(|| failure.probed_at + outage_probe_interval(failure.since, now));
-            (early.map_or(failure.next_probe_at, |at| at.min(failure.next_probe_at)), *endpoint, is_missed)
-        };
-        let due: BTreeSet<_> = self.failing.iter().map(with_time).filter(|(at, ..)| *at <= now).collect();
-        due.into_iter().map(|(_, endpoint, is_missed)| (endpoint, is_missed)).collect()
+    /// Returns the readmission probes that are due, the most overdue first. `missed` are the failing endpoints for
+    /// which a traffic policy has no ready replacement.
+    pub(super) fn due_probes(&self, missed: &BTreeSet<SocketAddr>, now: Instant) -> Vec<DueProbe> {
+        let mut due = Vec::new();
+        for (&endpoint, failure) in &self.failing {
+            let is_missed = missed.contains(&endpoint);
+            let mut due_at = failure.next_probe_at;
+            if is_missed {
+                // Clients need the endpoint back, so neither its hold time nor its back-off applies.
+                let early = failure.probed_at + outage_probe_interval(failure.since, now);
+                due_at = due_at.min(early);
+            }
+            if due_at <= now {
+                due.push(DueProbe { due_at, endpoint, is_missed });
+            }
+        }
+        due.sort_unstable();
+        due
     }
 
     /// Records that an attempt has started, if the endpoint is failing.
     pub(super) fn mark_probed(&mut self, endpoint: SocketAddr, now: Instant) {
         let Some(failure) = self.failing.get_mut(&endpoint) else { return };
         failure.probed_at = now;
+        // An early probe leaves the schedule of the regular ones as it is.
         if failure.next_probe_at <= now {
-            failure.next_probe_at = now + back_off(PROBE_INTERVAL, failure.probes);
+            failure.next_probe_at = now + back_off(FIRST_PROBE_INTERVAL, MAX_PROBE_INTERVAL, failure.probes);
             failure.probes = failure.probes.saturating_add(1);
         }
     }
@@ -216,46 +307,63 @@ impl Detector {
     /// Drops the hold time and back-off of an endpoint, because there is reason to think that it has recovered.
     pub(super) fn probe_soon(&mut self, endpoint: SocketAddr) {
         if let Some(failure) = self.failing.get_mut(&endpoint) {
-            (failure.next_probe_at, failure.probes) = (failure.since, 0);
+            // A time in the past makes the probe due at once.
+            failure.next_probe_at = failure.since;
+            failure.probes = 0;
         }
     }
 
+    /// Drops all that is known about the endpoint.
     pub(super) fn forget(&mut self, endpoint: SocketAddr) {
         self.failing.remove(&endpoint);
         self.histories.remove(&endpoint);
     }
 
+    /// Returns whether the endpoint was failing.
     fn end_failure(&mut self, endpoint: SocketAddr, now: Instant) -> bool {
-        let was_failing = self.failing.remove(&endpoint).is_some();
-        if was_failing {
-            let history = self.history(endpoint, now);
-            history.recovered = Some((history.recovered.map_or(1, |(count, _)| count), now));
+        if self.failing.remove(&endpoint).is_none() {
+            return false;
         }
-        was_failing
+        let failures = &mut self.touch_history(endpoint, now).failures;
+        // The history may have been dropped while the endpoint was failing, but this failure still counts.
+        failures.count = failures.count.max(1);
+        failures.last_at = now;
+        true
     }
 
-    /// Returns the history of an endpoint that is being probed.
-    fn history(&mut self, endpoint: SocketAddr, now: Instant) -> &mut History {
+    /// Returns the history of an endpoint, creating it if necessary, and marks it as the most recently probed.
+    fn touch_history(&mut self, endpoint: SocketAddr, now: Instant) -> &mut History {
         if self.histories.len() >= MAX_HISTORIES && !self.histories.contains_key(&endpoint) {
-            let oldest = self.histories.iter().min_by_key(|(_, history)| history.probed_at).map(|(oldest, _)| *oldest);
-            self.histories.retain(|other, _| Some(*other) != oldest);
+            self.drop_oldest_history();
         }
-        let new =
-            History { probed_at: now, rtt: Duration::ZERO, false_alarms: (0, now), quiet_until: now, recovered: None };
-        let history = self.histories.entry(endpoint).or_insert(new);
+        let history = self.histories.entry(endpoint).or_insert(History {
+            probed_at: now,
+            rtt: Duration::ZERO,
+            false_alarms: Streak::empty(now),
+            quiet_until: now,
+            failures: Streak::empty(now),
+        });
         history.probed_at = now;
         history
+    }
+
+    fn drop_oldest_history(&mut self) {
+        let oldest = self.histories.iter().min_by_key(|(_, history)| history.probed_at);
+        if let Some((&endpoint, _)) = oldest {
+            self.histories.remove(&endpoint);
+        }
     }
 }
 
 /// Returns the interval between probes while clients have had no working endpoint `since` some time.
 pub(super) fn outage_probe_interval(since: Instant, now: Instant) -> Duration {
-    if now < since + LONG_OUTAGE { OUTAGE_PROBE_INTERVAL.0 } else { OUTAGE_PROBE_INTERVAL.1 }
+    if now < since + LONG_OUTAGE { OUTAGE_PROBE_INTERVAL } else { LONG_OUTAGE_PROBE_INTERVAL }
 }
 
-/// Doubles the first duration `count` times, up to the second.
-fn back_off((first, longest): (Duration, Duration), count: u32) -> Duration {
-    first.saturating_mul(2_u32.saturating_pow(count)).min(longest)
+/// Doubles `first` a number of times, up to `longest`.
+fn back_off(first: Duration, longest: Duration, doublings: u32) -> Duration {
+    let factor = 2_u32.saturating_pow(doublings);
+    first.saturating_mul(factor).min(longest)
 }
 
 #[cfg(test)]

@@ -1,4 +1,7 @@
 //! The handle through which the reconciler, outlier detection and diagnostics share the ejections.
+//!
+//! When an endpoint starts or stops failing, detection marks its Services as outdated. The reconciler then calls
+//! `take_outdated`, `plan` and `apply`, and `mark_programmed` once the kernel has the new rules.
 
 use crate::outlier::state::{Change, State};
 use crate::plan::NodeFacts;
@@ -26,11 +29,13 @@ pub struct Ejections(Arc<Shared>);
 #[derive(Default)]
 struct Shared {
     state: Mutex<State>,
+    /// The changes that no server has been sent, oldest first.
     unreported: Mutex<VecDeque<Change>>,
     /// Wakes the reconciler.
     outdated: Notify,
     /// Wakes outlier detection.
     programmed: Notify,
+    /// [`State::failing_locally`] as of the rules in the kernel.
     failing_locally: watch::Sender<BTreeSet<NamespacedName>>,
 }
 
@@ -38,7 +43,8 @@ impl Ejections {
     /// Returns up to 1,000 of the ejections that are in the kernel.
     #[must_use]
     pub fn list(&self) -> Vec<Ejection> {
-        self.0.state.locked().list(Instant::now()).take(MAX_LISTED).collect()
+        let state = self.0.state.locked();
+        state.list(Instant::now()).take(MAX_LISTED).collect()
     }
 
     /// Follows the Services with `externalTrafficPolicy: Local` for which, on some port and in some family, every
@@ -64,13 +70,27 @@ impl Ejections {
         changed: Option<impl Iterator<Item = &'a NamespacedName>>,
         facts: &NodeFacts,
     ) {
-        let plan = |name: &NamespacedName| self.0.state.locked().plan(name, view.services.get(name), facts);
         if let Some(changed) = changed {
-            return changed.for_each(plan);
+            for name in changed {
+                self.plan_service(view, name, facts);
+            }
+            return;
         }
-        let is_deleted = |name: &&NamespacedName| !view.services.contains_key(*name);
-        let deleted: Vec<NamespacedName> = self.0.state.locked().services().filter(is_deleted).cloned().collect();
-        view.services.keys().chain(&deleted).for_each(plan);
+        // Without a list of changes, a deleted Service shows only by being recorded here and missing from the view.
+        let mut deleted = Vec::new();
+        for name in self.0.state.locked().services() {
+            if !view.services.contains_key(name) {
+                deleted.push(name.clone());
+            }
+        }
+        for name in view.services.keys().chain(&deleted) {
+            self.plan_service(view, name, facts);
+        }
+    }
+
+    /// Holds the lock for only one Service, so that detection can run in between.
+    fn plan_service(&self, view: &NodeView, name: &NamespacedName, facts: &NodeFacts) {
+        self.0.state.locked().plan(name, view.services.get(name), facts);
     }
 
     /// Returns `service` with the endpoints that [`Self::plan`] selected drained.
@@ -80,17 +100,20 @@ impl Ejections {
         service: Cow<'a, ServiceView>,
         facts: &NodeFacts,
     ) -> Cow<'a, ServiceView> {
-        match self.0.state.locked().planned(name) {
-            [] => service,
-            ejected => Cow::Owned(eject(&service, ejected, facts)),
+        let state = self.0.state.locked();
+        let ejected = state.planned(name);
+        if ejected.is_empty() {
+            return service;
         }
+        Cow::Owned(eject(&service, ejected, facts))
     }
 
     /// Records that the kernel holds everything that was planned.
     pub(crate) fn mark_programmed(&self) {
         let changes = {
             let mut state = self.0.state.locked();
-            if *self.0.failing_locally.borrow() != state.failing_locally {
+            let has_changed = *self.0.failing_locally.borrow() != state.failing_locally;
+            if has_changed {
                 self.0.failing_locally.send_replace(state.failing_locally.clone());
             }
             state.mark_programmed(Instant::now())
@@ -98,17 +121,10 @@ impl Ejections {
         if changes.is_empty() {
             return;
         }
+        // Detection can start the rescues and send the report.
         self.0.programmed.notify_one();
         for change in &changes {
-            match change {
-                Change::Ejected(Ejection { service, endpoint, reason, .. }) => {
-                    tracing::warn!(service, endpoint, reason, "ejected an endpoint because connections to it fail");
-                    metrics::counter!("fairlead_agent_ejections_total", "reason" => reason.clone()).increment(1);
-                }
-                Change::Readmitted(Ejection { service, endpoint, duration_ms, .. }) => {
-                    tracing::info!(service, endpoint, duration_ms, "readmitted an endpoint");
-                }
-            }
+            log_and_count(change);
         }
         let mut unreported = self.0.unreported.locked();
         unreported.extend(changes);
@@ -124,6 +140,7 @@ impl Ejections {
     /// Calls `update` with the state, and wakes the reconciler if a Service is outdated afterwards.
     pub(super) fn update<T>(&self, update: impl FnOnce(&mut State) -> T) -> T {
         let mut state = self.0.state.locked();
+        // If a Service is outdated already, the reconciler has been woken for it.
         let was_current = state.outdated.is_empty();
         let result = update(&mut state);
         if was_current && !state.outdated.is_empty() {
@@ -139,14 +156,33 @@ impl Ejections {
         // A report does not order its two lists, so it has only changes of one kind.
         for change in unreported.iter().take(MAX_REPORTED) {
             match change {
-                Change::Ejected(ejection) if report.readmitted.is_empty() => report.ejected.push(ejection.clone()),
-                Change::Readmitted(ejection) if report.ejected.is_empty() => report.readmitted.push(ejection.clone()),
+                Change::Ejected(ejection) if report.readmitted.is_empty() => {
+                    report.ejected.push(ejection.clone());
+                }
+                Change::Readmitted(ejection) if report.ejected.is_empty() => {
+                    report.readmitted.push(ejection.clone());
+                }
                 _ => break,
             }
         }
         let count = report.ejected.len() + report.readmitted.len();
-        if count > 0 && send(report) {
+        if count == 0 {
+            return;
+        }
+        if send(report) {
             unreported.drain(..count);
+        }
+    }
+}
+
+fn log_and_count(change: &Change) {
+    match change {
+        Change::Ejected(Ejection { service, endpoint, reason, .. }) => {
+            tracing::warn!(service, endpoint, reason, "ejected an endpoint because connections to it fail");
+            metrics::counter!("fairlead_agent_ejections_total", "reason" => reason.clone()).increment(1);
+        }
+        Change::Readmitted(Ejection { service, endpoint, duration_ms, .. }) => {
+            tracing::info!(service, endpoint, duration_ms, "readmitted an endpoint");
         }
     }
 }

@@ -6,18 +6,68 @@ use crate::plan::Family;
 use crate::plan::ejection::CandidateAddresses;
 use fairlead_proto::view::NamespacedName;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::ops::Bound;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-/// The endpoints of one port of a Service in one family, by position. They can replace each other.
-pub(super) type Group = (Arc<NamespacedName>, usize);
+/// Sorts before every endpoint, because IPv4 addresses come first.
+const BEFORE_ALL: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+/// Sorts between the IPv4 and the IPv6 endpoints.
+const BEFORE_IPV6: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0);
+
+/// Names the endpoints of one port of a Service in one family. They can replace each other.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Group {
+    pub(super) service: Arc<NamespacedName>,
+    /// The position in the Service's [`Entry::groups`].
+    position: usize,
+}
+
+/// The endpoints of a [`Group`].
+#[derive(Debug)]
+pub(super) struct Members {
+    ready: CandidateAddresses,
+    terminating: CandidateAddresses,
+}
+
+impl From<[CandidateAddresses; 2]> for Members {
+    fn from([ready, terminating]: [CandidateAddresses; 2]) -> Self {
+        Self { ready, terminating }
+    }
+}
+
+impl Members {
+    fn contains(&self, endpoint: SocketAddr) -> bool {
+        self.ready.contains_key(&endpoint) || self.terminating.contains_key(&endpoint)
+    }
+
+    /// Returns each endpoint once, starting after `previous`. The ready and the terminating ones form a circle.
+    fn in_turn(&self, previous: Option<SocketAddr>) -> impl Iterator<Item = SocketAddr> {
+        let mut current = &self.ready;
+        let mut other = &self.terminating;
+        if previous.is_some_and(|previous| self.terminating.contains_key(&previous)) {
+            std::mem::swap(&mut current, &mut other);
+        }
+        let had_its_turn = move |endpoint: &SocketAddr| previous.is_some_and(|previous| *endpoint <= previous);
+        let rest_of_current = current.iter_from(had_its_turn).map(|(endpoint, _)| *endpoint);
+        let start_of_current = current.keys().copied().take_while(had_its_turn);
+        rest_of_current.chain(other.keys().copied()).chain(start_of_current)
+    }
+}
 
 /// The endpoints of every Service.
 #[derive(Debug, Default)]
 pub(super) struct EndpointIndex {
+    /// The Services that have an endpoint to choose from.
     services: BTreeMap<Arc<NamespacedName>, Entry>,
-    watched: BTreeSet<(SocketAddr, Arc<NamespacedName>)>,
+    /// The reverse of each Service's [`Entry::watched`].
+    watched: BTreeSet<Watch>,
+}
+
+/// An endpoint, and one Service for which it is watched. The derived order keeps those of an endpoint together.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct Watch {
+    endpoint: SocketAddr,
+    service: Arc<NamespacedName>,
 }
 
 /// The endpoints of one Service.
@@ -27,8 +77,8 @@ pub(super) struct Entry {
     pub(super) chosen: CandidateAddresses,
     /// Those and the terminating ones, or none if the Service ejects nothing.
     pub(super) watched: CandidateAddresses,
-    /// The ready and the terminating endpoints of each group.
-    pub(super) groups: Vec<[CandidateAddresses; 2]>,
+    /// The watched endpoints of each port and family.
+    pub(super) groups: Vec<Members>,
     /// This node's endpoints, if they alone get its external traffic.
     pub(super) external_local: Vec<CandidateAddresses>,
 }
@@ -47,99 +97,133 @@ pub(super) struct Changes {
 impl EndpointIndex {
     /// Replaces the endpoints of a Service. Visits only those that differ.
     pub(super) fn update(&mut self, name: &NamespacedName, new: Entry) -> Changes {
-        let (name, old) =
-            self.services.remove_entry(name).unwrap_or_else(|| (Arc::new(name.clone()), Entry::default()));
+        // The stored name is used again, so that all of the Service's watches share one copy.
+        let (service, old) = match self.services.remove_entry(name) {
+            Some(stored) => stored,
+            None => (Arc::new(name.clone()), Entry::default()),
+        };
         let mut changes = Changes::default();
         for change in new.chosen.diff(&old.chosen) {
-            changes.arrived.extend(change.old.is_none().then_some(*change.key));
-            changes.departed.extend(change.new.is_none().then_some(*change.key));
+            if change.old.is_none() {
+                changes.arrived.push(*change.key);
+            }
+            if change.new.is_none() {
+                changes.departed.push(*change.key);
+            }
         }
         for change in new.watched.diff(&old.watched) {
+            let endpoint = *change.key;
+            let watch = Watch { endpoint, service: service.clone() };
             if change.new.is_some() {
-                self.watched.insert((*change.key, name.clone()));
-            } else {
-                self.watched.remove(&(*change.key, name.clone()));
-                changes.unwatched.extend((!self.is_watched(*change.key)).then_some(*change.key));
+                self.watched.insert(watch);
+                continue;
+            }
+            self.watched.remove(&watch);
+            // Another Service may have the same endpoint.
+            if !self.is_watched(endpoint) {
+                changes.unwatched.push(endpoint);
             }
         }
         if !new.chosen.is_empty() {
-            self.services.insert(name, new);
+            self.services.insert(service, new);
         }
         changes
     }
 
     /// Returns the names of the Services that have endpoints.
     pub(super) fn names(&self) -> impl Iterator<Item = &NamespacedName> {
-        self.services.keys().map(|name| &**name)
+        self.services.keys().map(Arc::as_ref)
     }
 
     /// Returns whether the Service chooses from the endpoint while none fails.
     pub(super) fn is_chosen_by(&self, name: &NamespacedName, endpoint: SocketAddr) -> bool {
-        self.services.get(name).is_some_and(|entry| entry.chosen.contains_key(&endpoint))
+        let Some(entry) = self.services.get(name) else { return false };
+        entry.chosen.contains_key(&endpoint)
     }
 
     /// Returns the number of endpoints in a group.
     pub(super) fn count(&self, group: &Group) -> usize {
-        self.members(group).map_or(0, |[ready, terminating]| ready.len() + terminating.len())
+        let Some(members) = self.members(group) else { return 0 };
+        members.ready.len() + members.terminating.len()
     }
 
     /// Returns the groups in which `endpoint` is watched.
     pub(super) fn groups_of(&self, endpoint: SocketAddr) -> impl Iterator<Item = Group> {
-        let watched = self.watched_from(endpoint).take_while(move |(address, _)| *address == endpoint);
-        watched.flat_map(move |(_, name)| {
-            let groups = self.services.get(name).into_iter().flat_map(|entry| entry.groups.iter().enumerate());
-            let with_endpoint = groups.filter(move |(_, tiers)| tiers.iter().any(|tier| tier.contains_key(&endpoint)));
-            with_endpoint.map(move |(position, _)| (name.clone(), position))
-        })
+        self.watches_of(endpoint).flat_map(move |watch| self.groups_in_service(watch))
+    }
+
+    /// Returns the groups of the watch's Service that have its endpoint.
+    fn groups_in_service(&self, watch: &Watch) -> Vec<Group> {
+        let mut groups = Vec::new();
+        let Some(entry) = self.services.get(&watch.service) else { return groups };
+        for (position, members) in entry.groups.iter().enumerate() {
+            if members.contains(watch.endpoint) {
+                groups.push(Group { service: watch.service.clone(), position });
+            }
+        }
+        groups
     }
 
     /// Returns the Services for which `endpoint` is watched.
     pub(super) fn services_of(&self, endpoint: SocketAddr) -> impl Iterator<Item = &NamespacedName> {
-        self.watched_from(endpoint).take_while(move |(address, _)| *address == endpoint).map(|(_, name)| &**name)
+        self.watches_of(endpoint).map(|watch| watch.service.as_ref())
     }
 
     /// Returns whether this node needs the endpoint to serve an external address with the `Local` policy.
     pub(super) fn is_external_local(&self, endpoint: SocketAddr) -> bool {
-        let entries = self.services_of(endpoint).filter_map(|name| self.services.get(name));
-        entries.flat_map(|entry| &entry.external_local).any(|local| local.contains_key(&endpoint))
+        for name in self.services_of(endpoint) {
+            let Some(entry) = self.services.get(name) else { continue };
+            if entry.external_local.iter().any(|local| local.contains_key(&endpoint)) {
+                return true;
+            }
+        }
+        false
     }
 
     pub(super) fn is_watched(&self, endpoint: SocketAddr) -> bool {
-        self.services_of(endpoint).next().is_some()
+        self.watches_of(endpoint).next().is_some()
     }
 
-    /// Returns the first watched endpoint after `previous`, in address order.
+    /// Returns the first watched endpoint after `previous` in address order, or the first of all for `None`.
     pub(super) fn next_watched(&self, previous: Option<SocketAddr>) -> Option<SocketAddr> {
-        let start = previous.unwrap_or((Ipv4Addr::UNSPECIFIED, 0).into());
-        self.watched_from(start).map(|(address, _)| *address).find(|address| *address != start)
+        let start = previous.unwrap_or(BEFORE_ALL);
+        let next = self.watches_from(start).find(|watch| watch.endpoint != start)?;
+        Some(next.endpoint)
     }
 
     /// Returns the families that have a watched endpoint.
     pub(super) fn families(&self) -> Vec<Family> {
-        // IPv4 addresses sort first.
-        let firsts = [self.next_watched(None), self.next_watched(Some((Ipv6Addr::UNSPECIFIED, 0).into()))];
-        let mut families: Vec<Family> = firsts.iter().flatten().map(|first| Family::from_ip(first.ip())).collect();
-        families.dedup();
+        let mut families = Vec::new();
+        if self.next_watched(None).is_some_and(|first| first.is_ipv4()) {
+            families.push(Family::V4);
+        }
+        if self.next_watched(Some(BEFORE_IPV6)).is_some() {
+            families.push(Family::V6);
+        }
         families
     }
 
     /// Returns each endpoint of a group once, starting after `previous` and wrapping around.
     pub(super) fn in_turn(&self, group: &Group, previous: Option<SocketAddr>) -> impl Iterator<Item = SocketAddr> {
-        let is_done = move |other: &SocketAddr| Some(*other) <= previous;
-        self.members(group).into_iter().flat_map(move |[ready, terminating]| {
-            let is_terminating = previous.is_some_and(|previous| terminating.contains_key(&previous));
-            let (current, other) = if is_terminating { (terminating, ready) } else { (ready, terminating) };
-            let after = current.iter_from(is_done).map(|(address, _)| address);
-            after.chain(other.keys()).copied().chain(current.keys().copied().take_while(is_done))
-        })
+        let members = self.members(group);
+        members.into_iter().flat_map(move |members| members.in_turn(previous))
     }
 
-    fn members(&self, (name, position): &Group) -> Option<&[CandidateAddresses; 2]> {
-        self.services.get(name)?.groups.get(*position)
+    /// Returns `None` if the group's Service or port has been removed.
+    fn members(&self, group: &Group) -> Option<&Members> {
+        let entry = self.services.get(&group.service)?;
+        entry.groups.get(group.position)
     }
 
-    fn watched_from(&self, start: SocketAddr) -> impl Iterator<Item = &(SocketAddr, Arc<NamespacedName>)> {
-        self.watched.range((Bound::Included((start, Arc::new(NamespacedName::new("", "")))), Bound::Unbounded))
+    fn watches_of(&self, endpoint: SocketAddr) -> impl Iterator<Item = &Watch> {
+        self.watches_from(endpoint).take_while(move |watch| watch.endpoint == endpoint)
+    }
+
+    /// Returns the watches of `start` and of all later endpoints.
+    fn watches_from(&self, start: SocketAddr) -> impl Iterator<Item = &Watch> {
+        // The empty name sorts before that of every Service.
+        let first = Watch { endpoint: start, service: Arc::new(NamespacedName::new("", "")) };
+        self.watched.range(first..)
     }
 }
 
@@ -184,11 +268,11 @@ mod tests {
     fn group_is_visited_in_turn() {
         let (mut index, name) = (EndpointIndex::default(), NamespacedName::new("n", "a"));
         let all = ["10.0.0.1:80", "10.0.0.3:80", "10.0.0.2:80", "10.0.0.4:80", "10.0.0.1:81"];
-        let groups = vec![[&all[4..], &[]].map(candidates), [&all[..2], &all[2..4]].map(candidates)];
+        let groups = vec![[&all[4..], &[]].map(candidates).into(), [&all[..2], &all[2..4]].map(candidates).into()];
         index.update(&name, Entry { groups, ..entry(&all, true) });
         let all: Vec<SocketAddr> = addresses(&all);
         let groups: Vec<Group> = index.groups_of(all[2]).collect();
-        assert_eq!(groups, [(Arc::new(name), 1)]);
+        assert_eq!(groups, [Group { service: Arc::new(name), position: 1 }]);
         for (previous, expected) in [(None, [0, 1, 2, 3]), (Some(all[0]), [1, 2, 3, 0]), (Some(all[2]), [3, 0, 1, 2])] {
             assert_eq!(index.in_turn(&groups[0], previous).collect::<Vec<_>>(), expected.map(|at| all[at]));
         }

@@ -9,13 +9,21 @@ use tokio::net::TcpStream;
 /// Connects and closes the connection. The caller sets the deadline, by dropping the future.
 pub(super) async fn connect(endpoint: SocketAddr) -> Outcome {
     let started = Instant::now();
-    match TcpStream::connect(endpoint).await.map_err(|error| error.kind()) {
-        // A connection to a free local port can get that port as its source, and then reaches itself.
-        Ok(stream) if stream.local_addr().is_ok_and(|local| local == endpoint) => Outcome::Failed(Reason::Refused),
-        // Only an endpoint that has completed the handshake can reset the connection.
-        Ok(_) | Err(ErrorKind::ConnectionReset) => Outcome::Accepted(started.elapsed()),
-        Err(ErrorKind::ConnectionRefused) => Outcome::Failed(Reason::Refused),
-        Err(ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable) => Outcome::Failed(Reason::Unreachable),
-        Err(_) => Outcome::Inconclusive,
+    match TcpStream::connect(endpoint).await {
+        Ok(stream) => {
+            // A connection to a free local port can get that port as its source, and then reaches itself.
+            let has_reached_itself = stream.local_addr().is_ok_and(|local| local == endpoint);
+            if has_reached_itself {
+                return Outcome::Failed(Reason::Refused);
+            }
+            Outcome::Accepted(started.elapsed())
+        }
+        Err(error) => match error.kind() {
+            // Only an endpoint that has completed the handshake can reset the connection.
+            ErrorKind::ConnectionReset => Outcome::Accepted(started.elapsed()),
+            ErrorKind::ConnectionRefused => Outcome::Failed(Reason::Refused),
+            ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable => Outcome::Failed(Reason::Unreachable),
+            _ => Outcome::Inconclusive,
+        },
     }
 }

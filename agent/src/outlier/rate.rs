@@ -5,20 +5,23 @@ use std::time::{Duration, Instant};
 /// Admits `PER_SECOND` events a second on average, and `BURST` at once.
 #[derive(Debug, Default)]
 pub(super) struct RateLimit<const PER_SECOND: u32, const BURST: u32> {
-    /// When the bucket is full again.
+    /// When the bucket is full again, or `None` if it has never been used. This time stands in for a count of tokens.
     full_at: Option<Instant>,
 }
 
 impl<const PER_SECOND: u32, const BURST: u32> RateLimit<PER_SECOND, BURST> {
     /// Takes a token if there is one.
     pub(super) fn admit(&mut self, now: Instant) -> bool {
-        let interval = Duration::from_secs(1) / PER_SECOND;
-        let full_at = self.full_at.map_or(now, |at| at.max(now)) + interval;
-        let is_admitted = full_at <= now + interval * BURST;
-        if is_admitted {
-            self.full_at = Some(full_at);
+        let time_per_token = Duration::from_secs(1) / PER_SECOND;
+        // A full bucket gains no more tokens.
+        let full_at = self.full_at.unwrap_or(now).max(now);
+        let full_after_taking = full_at + time_per_token;
+        // An empty bucket takes the time of `BURST` tokens to fill. Any longer means that there is no token to take.
+        if full_after_taking > now + time_per_token * BURST {
+            return false;
         }
-        is_admitted
+        self.full_at = Some(full_after_taking);
+        true
     }
 }
 

@@ -17,7 +17,7 @@ const RESCAN_DELAY: Duration = Duration::from_millis(400);
 /// Maximum number of endpoints that wait for a rescue. Further departures are ignored.
 const MAX_WAITING: usize = 10_000;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     /// The endpoint left a Service at this time.
     Departed(Instant),
@@ -29,19 +29,26 @@ enum Stage {
 
 /// The endpoints whose pending connections may need a rescue.
 #[derive(Debug, Default)]
-pub(super) struct Rescues(BTreeMap<SocketAddr, Stage>);
+pub(super) struct Rescues {
+    waiting: BTreeMap<SocketAddr, Stage>,
+}
 
 impl Rescues {
     /// Adds an endpoint that the kernel's rules no longer choose because it failed.
     pub(super) fn add_ejected(&mut self, endpoint: SocketAddr) {
-        self.0.insert(endpoint, Stage::Due);
+        self.waiting.insert(endpoint, Stage::Due);
     }
 
     /// Adds an endpoint that the kernel's rules no longer choose because the view changed.
     pub(super) fn add_departed(&mut self, endpoint: SocketAddr, now: Instant) {
-        if self.0.len() < MAX_WAITING && !matches!(self.0.get(&endpoint), Some(Stage::Due)) {
-            self.0.insert(endpoint, Stage::Departed(now));
+        if self.waiting.len() >= MAX_WAITING {
+            return;
         }
+        // A departure is scanned only on a condition, so it must not replace a scan that is certain.
+        if self.waiting.get(&endpoint) == Some(&Stage::Due) {
+            return;
+        }
+        self.waiting.insert(endpoint, Stage::Departed(now));
     }
 
     /// Returns the endpoints to scan for now. `is_unanswered` is asked about each departed endpoint, with the time of
@@ -52,16 +59,19 @@ impl Rescues {
         is_unanswered: impl Fn(SocketAddr, Instant) -> bool,
     ) -> BTreeSet<SocketAddr> {
         let mut due = BTreeSet::new();
-        self.0.retain(|endpoint, stage| match *stage {
-            Stage::Departed(at) if !is_unanswered(*endpoint, at) => now < at + DEPARTURE_WINDOW,
-            Stage::Scanned(at) if now < at + RESCAN_DELAY => true,
+        self.waiting.retain(|&endpoint, stage| match *stage {
+            // No connection is stuck so far. It is observed until its window ends.
+            Stage::Departed(at) if !is_unanswered(endpoint, at) => now < at + DEPARTURE_WINDOW,
+            // The first scan.
             Stage::Departed(_) | Stage::Due => {
                 *stage = Stage::Scanned(now);
-                due.insert(*endpoint);
+                due.insert(endpoint);
                 true
             }
+            Stage::Scanned(at) if now < at + RESCAN_DELAY => true,
+            // The second scan is the last.
             Stage::Scanned(_) => {
-                due.insert(*endpoint);
+                due.insert(endpoint);
                 false
             }
         });
@@ -81,7 +91,7 @@ mod tests {
             !rescues.take_due(start + Duration::from_millis(100) * *tick, |_, _| *tick >= unanswered_from).is_empty()
         };
         let scans = (0..100).filter(is_scanned).collect();
-        assert!(rescues.0.is_empty());
+        assert!(rescues.waiting.is_empty());
         scans
     }
 

@@ -7,7 +7,7 @@ use crate::kernel::linux::HandshakeTable;
 use crate::outlier::active::ActiveChecks;
 use crate::outlier::attempts::AttemptId;
 use crate::outlier::detector::{Outcome, Reason};
-use crate::outlier::prober::Observations;
+use crate::outlier::prober::{FailedEndpoint, Observations, Response};
 use crate::outlier::state::State;
 use crate::plan::ejection::eject;
 use crate::plan::service::plan_ports;
@@ -270,13 +270,13 @@ impl<'a> Node<'a> {
         let (scenario, instant) = (self.scenario, self.instant(now));
         let later = self.responses.split_off(&(now + 1, 0));
         let arrived = std::mem::replace(&mut self.responses, later).into_iter();
-        let responses = arrived.map(|((_, id), outcome)| (id, outcome)).collect();
+        let responses = arrived.map(|((_, id), outcome)| Response { id, outcome }).collect();
         let next_after = |previous| self.state.index.next_watched(previous);
         let checks = if scenario.is_passive { Vec::new() } else { self.active.take_due(instant, next_after) };
         let lateness = Duration::from_millis(now.saturating_sub(self.step_at));
         let step = self.state.step(Observations { unanswered: &self.unanswered, responses, checks, lateness }, instant);
         self.step_at = (now + 1).max(u64::try_from((step.next_at - self.epoch).as_millis()).unwrap());
-        step.attempts.into_iter().for_each(|(id, address)| self.connect(id, address, now));
+        step.attempts.into_iter().for_each(|attempt| self.connect(attempt.id, attempt.endpoint, now));
         self.ejections += step.failed.len();
         // A verdict that a fault of the node interrupts may rest on older attempts, but on none from before a stall.
         let mut window = last(if scenario.is_disturbed(&last(1_000, now)) { 4_500 } else { 1_000 }, now);
@@ -286,8 +286,10 @@ impl<'a> Node<'a> {
         if let Some(address) = step.recovered.iter().find(|address| scenario.backend(**address).is_dead(&window)) {
             return Err(format!("{address} is readmitted without evidence"));
         }
-        match step.failed.iter().find(|(address, _)| scenario.backend(*address).outage(&window).is_none()) {
-            Some((address, reason)) => Err(format!("{address} is ejected for {reason:?} without evidence")),
+        match step.failed.iter().find(|failed| scenario.backend(failed.endpoint).outage(&window).is_none()) {
+            Some(FailedEndpoint { endpoint, reason }) => {
+                Err(format!("{endpoint} is ejected for {reason:?} without evidence"))
+            }
             None => Ok(()),
         }
     }

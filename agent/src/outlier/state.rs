@@ -1,10 +1,12 @@
 //! Turns failing endpoints into the ejections of each Service, and follows those into the kernel. Pure; callers pass
 //! the time.
 //!
+//! An ejection is *planned* when it is part of the desired rules, and *programmed* when the kernel has those.
+//!
 //! Invariant: an ejection is listed, reported and rescued only after the kernel has accepted it.
 
 use crate::outlier::detector::Reason;
-use crate::outlier::index::{EndpointIndex, Entry};
+use crate::outlier::index::{EndpointIndex, Entry, Members};
 use crate::outlier::prober::{Observations, Prober, Step};
 use crate::outlier::rescue::Rescues;
 use crate::plan::ejection::{Candidates, EjectedEndpoint};
@@ -26,6 +28,21 @@ pub(super) enum Change {
     Readmitted(Ejection),
 }
 
+/// The ejections in the desired rules of one Service.
+#[derive(Debug)]
+struct Planned {
+    ejected: Vec<EjectedEndpoint>,
+    /// How each of them failed when it was planned.
+    reasons: BTreeMap<SocketAddr, Reason>,
+}
+
+/// One ejection in the kernel.
+#[derive(Clone, Copy, Debug)]
+struct Programmed {
+    reason: Reason,
+    since: Instant,
+}
+
 /// The state of outlier ejection on one node.
 #[derive(Debug, Default)]
 pub(super) struct State {
@@ -44,10 +61,10 @@ pub(super) struct State {
     missed: BTreeMap<NamespacedName, Vec<SocketAddr>>,
     /// The candidates of the large Services, kept so that a change visits only the endpoints that changed.
     large: BTreeMap<NamespacedName, Candidates>,
-    /// The ejections in the desired rules, with their reasons.
-    planned: BTreeMap<NamespacedName, (Vec<EjectedEndpoint>, BTreeMap<SocketAddr, Reason>)>,
-    /// The ejections in the kernel, with their reasons and start times.
-    programmed: BTreeMap<NamespacedName, BTreeMap<SocketAddr, (Reason, Instant)>>,
+    /// The ejections in the desired rules.
+    planned: BTreeMap<NamespacedName, Planned>,
+    /// The ejections in the kernel.
+    programmed: BTreeMap<NamespacedName, BTreeMap<SocketAddr, Programmed>>,
     /// The Services for which `planned` may differ from `programmed`.
     unprogrammed: BTreeSet<NamespacedName>,
     /// Endpoints that have left a Service in the desired rules, but maybe not in the kernel.
@@ -59,105 +76,150 @@ impl State {
     pub(super) fn plan(&mut self, name: &NamespacedName, service: Option<&ServiceView>, facts: &NodeFacts) {
         self.node_name.clone_from(&facts.node_name);
         let previous = self.large.remove(name).unwrap_or_default();
-        let candidates = service.map(|service| previous.updated(service, facts)).unwrap_or_default();
+        let candidates = match service {
+            Some(service) => previous.updated(service, facts),
+            None => Candidates::default(),
+        };
         let is_large = service.is_some_and(is_large);
-        let (detector, all) = (&self.prober.detector, candidates.with_terminating());
+
+        // Both branches find the same endpoints. The first avoids a visit to each endpoint of a large Service.
+        let detector = &self.prober.detector;
+        let all = candidates.with_terminating();
         let failing: BTreeSet<SocketAddr> = if is_large {
             detector.failing().filter(|endpoint| all.contains_key(endpoint)).collect()
         } else {
             all.keys().copied().filter(|endpoint| detector.failure(*endpoint).is_some()).collect()
         };
-        // A failure is remembered while its endpoint is the only one, since the others may return.
-        let is_watched = candidates.allow_ejection() || (candidates.is_enabled() && !failing.is_empty());
+
         let mut entry = Entry { chosen: candidates.addresses().clone(), ..Entry::default() };
-        if is_watched {
-            (entry.watched, entry.groups) = (all.clone(), candidates.alternatives());
+        // A failure is remembered while its endpoint is the only one, since the others may return.
+        let has_failure_to_remember = candidates.is_enabled() && !failing.is_empty();
+        if candidates.allow_ejection() || has_failure_to_remember {
+            entry.watched = all.clone();
+            entry.groups = candidates.alternatives().into_iter().map(Members::from).collect();
             entry.external_local = candidates.external_local();
         }
-        self.follow_endpoints(name, service.is_some(), entry);
+        let departed = self.update_index(name, entry);
+        // A deleted Service has no other endpoint that a rescued connection could reach.
+        if service.is_some() {
+            let room = MAX_DEPARTED.saturating_sub(self.departed.len());
+            self.departed.extend(departed.into_iter().take(room));
+        }
+
         self.select(name, &candidates, &failing);
         if is_large {
             self.large.insert(name.clone(), candidates);
         }
     }
 
-    fn follow_endpoints(&mut self, name: &NamespacedName, exists: bool, entry: Entry) {
-        let mut changes = self.index.update(name, entry);
-        changes.arrived.into_iter().for_each(|endpoint| self.prober.detector.probe_soon(endpoint));
-        changes.unwatched.iter().for_each(|endpoint| self.prober.forget(*endpoint));
+    /// Replaces the endpoints of a Service, and returns those that have left it and may have pending connections.
+    fn update_index(&mut self, name: &NamespacedName, entry: Entry) -> Vec<SocketAddr> {
+        let changes = self.index.update(name, entry);
+        // A failing endpoint that the servers have marked as ready again may have recovered.
+        for &endpoint in &changes.arrived {
+            self.prober.detector.probe_soon(endpoint);
+        }
+        for &endpoint in &changes.unwatched {
+            self.prober.forget(endpoint);
+        }
+        let mut departed = changes.departed;
         // Terminating endpoints may have stood in for the ready ones.
         if self.missed.contains_key(name) {
-            changes.departed.append(&mut changes.unwatched);
+            departed.extend(changes.unwatched);
         }
-        if exists {
-            let room = MAX_DEPARTED.saturating_sub(self.departed.len());
-            self.departed.extend(changes.departed.into_iter().take(room));
-        }
+        departed
     }
 
+    /// Decides which of a Service's `failing` endpoints to eject, and replaces what was planned for it.
     fn select(&mut self, name: &NamespacedName, candidates: &Candidates, failing: &BTreeSet<SocketAddr>) {
         let selection = candidates.selection(failing);
-        self.failing_locally.remove(name);
-        self.failing_locally.extend(selection.fails_locally.then(|| name.clone()));
-        self.missed.remove(name);
-        if !selection.missed.is_empty() {
+        if selection.fails_locally {
+            self.failing_locally.insert(name.clone());
+        } else {
+            self.failing_locally.remove(name);
+        }
+        if selection.missed.is_empty() {
+            self.missed.remove(name);
+        } else {
             self.missed.insert(name.clone(), selection.missed);
         }
-        if self.planned.remove(name).is_some() || !selection.ejected.is_empty() {
-            self.unprogrammed.insert(name.clone());
+
+        if selection.ejected.is_empty() {
+            let had_ejections = self.planned.remove(name).is_some();
+            if had_ejections {
+                self.unprogrammed.insert(name.clone());
+            }
+            return;
         }
-        if !selection.ejected.is_empty() {
-            let with_reason = |endpoint: &EjectedEndpoint| {
-                Some((endpoint.address, self.prober.detector.failure(endpoint.address)?.reason))
-            };
-            let reasons = selection.ejected.iter().filter_map(with_reason).collect();
-            self.planned.insert(name.clone(), (selection.ejected, reasons));
+        let mut reasons = BTreeMap::new();
+        for endpoint in &selection.ejected {
+            if let Some(failure) = self.prober.detector.failure(endpoint.address) {
+                reasons.insert(endpoint.address, failure.reason);
+            }
         }
+        self.planned.insert(name.clone(), Planned { ejected: selection.ejected, reasons });
+        self.unprogrammed.insert(name.clone());
     }
 
-    /// Returns the Services about which something is recorded.
+    /// Returns the Services about which something is recorded. One may appear twice.
     pub(super) fn services(&self) -> impl Iterator<Item = &NamespacedName> {
         self.index.names().chain(self.large.keys())
     }
 
     /// Returns the endpoints that the desired rules of a Service leave out.
     pub(super) fn planned(&self, name: &NamespacedName) -> &[EjectedEndpoint] {
-        self.planned.get(name).map_or(&[], |(ejected, _)| ejected.as_slice())
+        match self.planned.get(name) {
+            Some(planned) => &planned.ejected,
+            None => &[],
+        }
     }
 
-    /// Records that the kernel holds the desired rules, and returns what that changed. An ejection that ends because
-    /// its endpoint left the Service is no readmission.
+    /// Records that the kernel holds the desired rules, and returns what that changed.
     pub(super) fn mark_programmed(&mut self, now: Instant) -> Vec<Change> {
         self.families = self.index.families();
+        // An earlier rescue would be useless: the old rules could choose the same endpoint again.
         for endpoint in std::mem::take(&mut self.departed) {
             self.rescues.add_departed(endpoint, now);
         }
         let mut changes = Vec::new();
         for name in std::mem::take(&mut self.unprogrammed) {
-            let mut old = self.programmed.remove(&name).unwrap_or_default();
-            let mut new = BTreeMap::new();
-            for (endpoint, reason) in self.planned.get(&name).into_iter().flat_map(|(_, reasons)| reasons) {
-                let entry = old.remove(endpoint).unwrap_or_else(|| {
-                    self.rescues.add_ejected(*endpoint);
-                    changes.push(Change::Ejected(to_wire(&name, *endpoint, (*reason, now), now)));
-                    (*reason, now)
-                });
-                new.insert(*endpoint, entry);
-            }
-            let readmitted = old.into_iter().filter(|(endpoint, _)| self.may_get_connections(&name, *endpoint));
-            changes
-                .extend(readmitted.map(|(endpoint, entry)| Change::Readmitted(to_wire(&name, endpoint, entry, now))));
-            if !new.is_empty() {
-                self.programmed.insert(name, new);
-            }
+            self.mark_service_programmed(name, &mut changes, now);
         }
         changes
     }
 
+    /// Makes the planned ejections of a Service its programmed ones, and adds the differences to `changes`.
+    fn mark_service_programmed(&mut self, name: NamespacedName, changes: &mut Vec<Change>, now: Instant) {
+        let mut old = self.programmed.remove(&name).unwrap_or_default();
+        let mut new = BTreeMap::new();
+        if let Some(planned) = self.planned.get(&name) {
+            for (&endpoint, &reason) in &planned.reasons {
+                // An ejection that continues keeps its reason and its start.
+                if let Some(ejection) = old.remove(&endpoint) {
+                    new.insert(endpoint, ejection);
+                    continue;
+                }
+                let ejection = Programmed { reason, since: now };
+                new.insert(endpoint, ejection);
+                self.rescues.add_ejected(endpoint);
+                changes.push(Change::Ejected(to_wire(&name, endpoint, ejection, now)));
+            }
+        }
+        // The remaining ejections have ended. One whose endpoint has left the Service is no readmission.
+        for (endpoint, ejection) in old {
+            if self.may_get_connections(&name, endpoint) {
+                changes.push(Change::Readmitted(to_wire(&name, endpoint, ejection, now)));
+            }
+        }
+        if !new.is_empty() {
+            self.programmed.insert(name, new);
+        }
+    }
+
     /// Returns the ejections in the kernel.
     pub(super) fn list(&self, now: Instant) -> impl Iterator<Item = Ejection> {
-        self.programmed.iter().flat_map(move |(name, endpoints)| {
-            endpoints.iter().map(move |(endpoint, entry)| to_wire(name, *endpoint, *entry, now))
+        self.programmed.iter().flat_map(move |(name, ejections)| {
+            ejections.iter().map(move |(&endpoint, &ejection)| to_wire(name, endpoint, ejection, now))
         })
     }
 
@@ -168,31 +230,48 @@ impl State {
 
     /// Runs the prober, and marks the Services whose failing endpoints have changed as outdated.
     pub(super) fn step(&mut self, mut observed: Observations<'_>, now: Instant) -> Step {
-        // A draining endpoint is promised no new connections.
-        observed
-            .checks
-            .retain(|endpoint| self.index.services_of(*endpoint).any(|name| self.may_get_connections(name, *endpoint)));
-        let missed = self.missed.values().flatten().copied().collect();
+        // A draining endpoint is promised no new connections, which includes active checks.
+        observed.checks.retain(|&endpoint| {
+            let mut services = self.index.services_of(endpoint);
+            services.any(|name| self.may_get_connections(name, endpoint))
+        });
+        let missed: BTreeSet<SocketAddr> = self.missed.values().flatten().copied().collect();
         let step = self.prober.step(&self.index, &missed, observed, now);
-        for endpoint in step.failed.iter().map(|(endpoint, _)| endpoint).chain(&step.recovered) {
-            self.outdated.extend(self.index.services_of(*endpoint).cloned());
+        for failed in &step.failed {
+            self.mark_outdated(failed.endpoint);
+        }
+        for &endpoint in &step.recovered {
+            self.mark_outdated(endpoint);
         }
         step
     }
 
+    /// Marks the Services of `endpoint` as outdated.
+    fn mark_outdated(&mut self, endpoint: SocketAddr) {
+        for name in self.index.services_of(endpoint) {
+            self.outdated.insert(name.clone());
+        }
+    }
+
     /// Returns whether a Service chooses from the endpoint, or has fallen back to it.
     fn may_get_connections(&self, name: &NamespacedName, endpoint: SocketAddr) -> bool {
-        self.index.is_chosen_by(name, endpoint)
-            || (self.missed.contains_key(name) && self.index.services_of(endpoint).any(|other| other == name))
+        if self.index.is_chosen_by(name, endpoint) {
+            return true;
+        }
+        // A Service that misses its ready endpoints falls back to the terminating ones, which it also watches.
+        let has_fallen_back = self.missed.contains_key(name);
+        has_fallen_back && self.index.services_of(endpoint).any(|other| other == name)
     }
 }
 
-fn to_wire(name: &NamespacedName, endpoint: SocketAddr, (reason, since): (Reason, Instant), now: Instant) -> Ejection {
+/// Returns an ejection as it is listed and reported.
+fn to_wire(name: &NamespacedName, endpoint: SocketAddr, ejection: Programmed, now: Instant) -> Ejection {
+    let duration = now.saturating_duration_since(ejection.since);
     Ejection {
         service: name.to_string(),
         endpoint: endpoint.to_string(),
-        reason: reason.name().to_owned(),
-        duration_ms: u64::try_from(now.saturating_duration_since(since).as_millis()).unwrap_or(u64::MAX),
+        reason: ejection.reason.name().to_owned(),
+        duration_ms: u64::try_from(duration.as_millis()).unwrap_or(u64::MAX),
     }
 }
 
