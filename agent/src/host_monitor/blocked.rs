@@ -1,6 +1,7 @@
 //! Tells a host that drops echo requests from a dead one with TCP connections, and reports it as a node condition.
 
 use super::host::Connection;
+use super::ring::Successor;
 use crate::host::conditions::{affecting, failing, without_fix};
 use fairlead_proto::host_check::connect_to_endpoints;
 use fairlead_proto::v1::{HostCondition, HostConditionState};
@@ -8,24 +9,29 @@ use fairlead_proto::view::EndpointList;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
+/// The type of the node condition.
 const CONDITION: &str = "EchoRequestsAnswered";
 /// The discard port. It is normally closed, so a host without a firewall for TCP refuses the connection.
 const CLOSED_PORT: u16 = 9;
 /// Maximum number of endpoints that one check connects to.
 const MAX_ENDPOINTS: usize = 2;
+/// How long one check lasts. It holds several rounds of SYNs, so that packet loss does not look like silence.
 const WINDOW: Duration = Duration::from_millis(400);
 
-/// Returns some of the ready TCP endpoints at a host's own addresses.
+/// Returns up to [`MAX_ENDPOINTS`] of the ready TCP endpoints at a host's own addresses.
 pub(super) fn endpoints_at<'a>(
     services: impl Iterator<Item = &'a EndpointList>,
     addresses: &[IpAddr],
 ) -> Vec<SocketAddr> {
     let mut found = Vec::new();
     for endpoints in services {
-        for &address in addresses.iter().filter(|address| may_connect(**address)) {
-            let ports = endpoints.with_ip(address).into_iter().filter(|one| one.ready).flat_map(|one| one.ports);
-            let ports = ports.filter(|port| port.protocol == "TCP").filter_map(|port| u16::try_from(port.port).ok());
-            for endpoint in ports.map(|port| SocketAddr::new(address, port)) {
+        for &address in addresses {
+            if !may_connect(address) {
+                continue;
+            }
+            for port in ready_tcp_ports(endpoints, address) {
+                let endpoint = SocketAddr::new(address, port);
+                // Several Services can have the same endpoint.
                 if !found.contains(&endpoint) {
                     found.push(endpoint);
                 }
@@ -38,20 +44,50 @@ pub(super) fn endpoints_at<'a>(
     found
 }
 
-/// A node can claim any address, and these name another machine here than on that node.
+/// Returns the TCP ports of the ready `endpoints` at `address`.
+fn ready_tcp_ports(endpoints: &EndpointList, address: IpAddr) -> Vec<u16> {
+    let mut ports = Vec::new();
+    for endpoint in endpoints.with_ip(address) {
+        if !endpoint.ready {
+            continue;
+        }
+        for port in endpoint.ports {
+            if port.protocol == "TCP"
+                && let Ok(number) = u16::try_from(port.port)
+            {
+                ports.push(number);
+            }
+        }
+    }
+    ports
+}
+
+/// Returns whether it is safe to connect to an address that a node claims as its own.
 fn may_connect(address: IpAddr) -> bool {
-    let is_link_local = match address {
-        IpAddr::V4(address) => address.is_link_local(),
-        IpAddr::V6(address) => address.is_unicast_link_local() || address.to_ipv4_mapped().is_some(),
-    };
-    !is_link_local && !address.is_loopback()
+    // A node can claim any address, and these name another machine here than on that node.
+    if address.is_loopback() {
+        return false;
+    }
+    match address {
+        IpAddr::V4(address) => !address.is_link_local(),
+        IpAddr::V6(address) => {
+            // An IPv4-mapped address could stand for any of those.
+            let is_mapped = address.to_ipv4_mapped().is_some();
+            !address.is_unicast_link_local() && !is_mapped
+        }
+    }
 }
 
 /// Connects to a closed port of the host at `address`, and to its `endpoints`.
 pub(super) async fn connect(address: IpAddr, endpoints: Vec<SocketAddr>) -> Connection {
-    let closed = may_connect(address).then_some(SocketAddr::new(address, CLOSED_PORT));
-    let targets: Vec<SocketAddr> = closed.into_iter().chain(endpoints.iter().copied()).collect();
-    let answer = connect_to_endpoints(&targets, WINDOW, false).await;
+    let mut targets = Vec::new();
+    if may_connect(address) {
+        targets.push(SocketAddr::new(address, CLOSED_PORT));
+    }
+    targets.extend(&endpoints);
+    // A refusal also shows that the host is up.
+    let until_accepted = false;
+    let answer = connect_to_endpoints(&targets, WINDOW, until_accepted).await;
     if answer.host_responded {
         Connection::Answered
     } else if !answer.conclusive {
@@ -64,18 +100,23 @@ pub(super) async fn connect(address: IpAddr, endpoints: Vec<SocketAddr>) -> Conn
 }
 
 /// Returns the condition of a node whose echo requests do not reach the `blocked` nodes.
-pub(super) fn condition(blocked: &[(&str, IpAddr)]) -> HostCondition {
+pub(super) fn condition(blocked: &[&Successor]) -> HostCondition {
     if blocked.is_empty() {
         let message = "no watched host is known to drop echo requests";
         return without_fix(CONDITION, HostConditionState::Ok, "NotBlocked", message);
     }
-    let hosts: Vec<String> = blocked.iter().map(|(node, address)| format!("{node} ({address})")).collect();
+    let mut hosts = Vec::new();
+    for node in blocked {
+        hosts.push(format!("{} ({})", node.name, node.primary));
+    }
     let message = format!(
         "ICMP echo requests to {} get no reply, although TCP connections do; a failure there is noticed seconds later",
         hosts.join(" and ")
     );
     let fix = "allow ICMP and ICMPv6 echo requests and replies between the nodes, on the hosts and in the network";
-    affecting(failing(CONDITION, "EchoBlocked", &message, fix), [])
+    let condition = failing(CONDITION, "EchoBlocked", &message, fix);
+    // It affects no Service, which makes it a warning.
+    affecting(condition, [])
 }
 
 #[cfg(test)]

@@ -1,5 +1,8 @@
 //! What a node knows about one successor's host, and the probes and suspicions that follow from it. Pure.
 //!
+//! A probe is an echo request. A *watched* host is probed several times a second, and suspected if it falls silent. The
+//! other successors are only *surveyed*, to learn whether they answer at all. Times are readings of the ring's clock.
+//!
 //! Invariant: a lack of echo replies is suspicious only if the host used to send them. Any other host may have a
 //! firewall, so it is suspected only if its endpoints ignore connections too.
 
@@ -19,26 +22,32 @@ const BLOCKED_INTERVAL: Duration = Duration::from_millis(300);
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for a host that comes after [`NEAR`] others. Only in a large outage is it watched at all.
 const FAR_RETRY_INTERVAL: Duration = Duration::from_secs(8);
+/// Number of successors that get the shorter [`RETRY_INTERVAL`].
 const NEAR: usize = 8;
 /// Interval between probes to a host that is not watched. They show whether its silence would mean anything.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(120);
 /// Number of such probes in a row that must go unanswered before that is no longer assumed.
 const SURVEY_ATTEMPTS: usize = 3;
-/// How long a reply may be overdue.
+/// How long a reply may be overdue, beyond the round-trip time, before the host counts as silent.
 const PATIENCE: Duration = Duration::from_millis(150);
+/// The longest round-trip time that is allowed for. It stands in for one that is not known.
 const MAX_RTT: Duration = Duration::from_secs(1);
 /// Maximum number of unanswered probes that are remembered per host. They must cover the longest timeout.
 const MAX_IN_FLIGHT: usize = 64;
 /// How long a suspicion is repeated, because it is lost while the servers have no leader.
 pub(super) const REPORT_PERIOD: Duration = Duration::from_secs(15);
-/// Interval between repetitions for the duration of a leader election, and afterwards.
-const REPORT_INTERVALS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(1));
+/// The duration of a leader election. The silent host may have run the leader.
 const ELECTION_PERIOD: Duration = Duration::from_secs(4);
+/// Interval between repetitions during [`ELECTION_PERIOD`], so that a new leader soon hears of the suspicion.
+const ELECTION_REPORT_INTERVAL: Duration = Duration::from_millis(200);
+/// Interval between later repetitions.
+const LATE_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// A silence that ends within this time was a false alarm.
 const BRIEF_SILENCE: Duration = Duration::from_millis(1_500);
 /// After this many false alarms, each within [`FALSE_ALARM_MEMORY`] of the last, brief silences are tolerated. A
 /// firewall that limits the rate of echo requests causes them all the time.
 const MAX_FALSE_ALARMS: u32 = 3;
+/// False alarms are forgotten after this long without one.
 const FALSE_ALARM_MEMORY: Duration = Duration::from_secs(60);
 /// Pause between connections to a host that answers them but no echo requests.
 const CONNECT_INTERVAL: Duration = Duration::from_secs(2);
@@ -56,29 +65,43 @@ pub(super) enum Connection {
     EndpointsSilent,
     /// Nothing answered, but it has no endpoint, so a firewall may be the cause.
     Silent,
+    /// This node could not send its SYNs, or not on time.
     Inconclusive,
 }
 
+/// A suspicion that is due to be sent to the servers.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum DueReport {
+    First,
+    Repetition,
+}
+
+/// How a host reacts to echo requests.
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
 enum State {
-    /// It has never responded.
+    /// It is not known to answer them.
     #[default]
     Unknown,
     /// It has responded, but not since it is being watched.
     Surveyed,
-    Responding {
-        since: Duration,
-    },
-    Silent {
-        since: Duration,
-    },
+    /// It is watched and responds.
+    Responding { since: Duration },
+    /// It is watched and has stopped responding.
+    Silent { since: Duration },
+}
+
+/// An echo request that has not been answered.
+#[derive(Clone, Copy)]
+struct Probe {
+    sequence: u16,
+    sent_at: Duration,
 }
 
 /// A suspicion that is being repeated, or has been.
 #[derive(Clone, Copy)]
 struct Report {
-    since: Duration,
-    last: Duration,
+    first_sent_at: Duration,
+    last_sent_at: Duration,
 }
 
 /// What is known about one successor's host.
@@ -86,17 +109,22 @@ struct Report {
 pub(super) struct Host {
     state: State,
     is_watched: bool,
-    /// The probes after the last one that was answered, with the times at which they were sent.
-    in_flight: VecDeque<(u16, Duration)>,
-    last_probe: Option<Duration>,
+    /// The probes after the last one that was answered, oldest first.
+    in_flight: VecDeque<Probe>,
+    last_probe_at: Option<Duration>,
+    /// An upper bound of the round-trip time, or zero before the first reply.
     rtt: Duration,
+    /// The number of false alarms in quick succession, as of `last_false_alarm_at`.
     false_alarms: u32,
-    last_false_alarm: Duration,
+    last_false_alarm_at: Duration,
+    /// It stays after its repetitions have ended, so that one silence raises only one suspicion.
     report: Option<Report>,
     /// The last conclusive result of a connection since the last echo reply.
     connection: Option<Connection>,
+    /// Whether the result of a connection is awaited.
     is_connecting: bool,
-    next_connection: Duration,
+    next_connection_at: Duration,
+    /// Whether it is up but does not answer echo requests.
     is_blocked: bool,
 }
 
@@ -105,6 +133,7 @@ impl Host {
         self.is_watched
     }
 
+    /// Returns whether it is watched and answers echo requests.
     pub(super) fn is_responding(&self) -> bool {
         matches!(self.state, State::Responding { .. })
     }
@@ -116,12 +145,17 @@ impl Host {
 
     /// Returns whether it is known to be up, by echo replies or by connections.
     pub(super) fn is_up(&self) -> bool {
-        self.is_responding() || self.connection == Some(Connection::Answered)
+        self.is_responding() || self.answers_connections()
     }
 
-    /// Returns whether it is watched and its first reply may still be on its way.
+    /// Returns whether a watched host's first reply may still be on its way.
     pub(super) fn is_awaited(&self, now: Duration) -> bool {
-        self.state == State::Surveyed || (self.state == State::Unknown && self.waited(now) < INTERVAL + PATIENCE)
+        match self.state {
+            // If no reply comes, it falls silent.
+            State::Surveyed => true,
+            State::Unknown => self.waited(now) < INTERVAL + PATIENCE,
+            State::Responding { .. } | State::Silent { .. } => false,
+        }
     }
 
     /// Returns whether it is up but does not answer echo requests.
@@ -133,8 +167,10 @@ impl Host {
         self.is_connecting
     }
 
+    /// Returns whether its suspicion is still being repeated.
     pub(super) fn is_reported(&self, now: Duration) -> bool {
-        self.report.is_some_and(|report| now - report.since < REPORT_PERIOD)
+        let Some(report) = self.report else { return false };
+        now - report.first_sent_at < REPORT_PERIOD
     }
 
     /// Returns an upper bound of the round-trip time before the silence.
@@ -142,135 +178,222 @@ impl Host {
         self.rtt.max(INTERVAL)
     }
 
-    /// Starts or stops watching. Only the knowledge that it answers echo requests outlasts that.
-    pub(super) fn set_watched(&mut self, is_watched: bool) {
-        if self.is_watched != is_watched {
-            let has_responded = matches!(self.state, State::Surveyed | State::Responding { .. });
-            let state = if has_responded { State::Surveyed } else { State::Unknown };
-            let last_probe = self.last_probe.filter(|_| !is_watched && has_responded);
-            *self = Self { state, is_watched, last_probe, rtt: self.rtt, ..Self::default() };
+    /// Returns whether it is taken to answer echo requests, so that a lack of replies means something.
+    fn is_expected_to_reply(&self) -> bool {
+        matches!(self.state, State::Surveyed | State::Responding { .. })
+    }
+
+    fn answers_connections(&self) -> bool {
+        self.connection == Some(Connection::Answered)
+    }
+
+    /// Returns the age of the oldest unanswered probe, or zero if there is none.
+    fn waited(&self, now: Duration) -> Duration {
+        match self.in_flight.front() {
+            Some(oldest) => now - oldest.sent_at,
+            None => Duration::ZERO,
         }
     }
 
-    /// Returns the age of the oldest unanswered probe.
-    fn waited(&self, now: Duration) -> Duration {
-        self.in_flight.front().map_or(Duration::ZERO, |(_, sent)| now - *sent)
+    /// Starts or stops watching. Only the knowledge that it answers echo requests, and how fast, outlasts that.
+    pub(super) fn set_watched(&mut self, is_watched: bool) {
+        if self.is_watched == is_watched {
+            return;
+        }
+        let mut fresh = Self { is_watched, rtt: self.rtt, ..Self::default() };
+        if self.is_expected_to_reply() {
+            fresh.state = State::Surveyed;
+            // Its last probe counts as a survey. In all other cases, a probe is due at once.
+            if !is_watched {
+                fresh.last_probe_at = self.last_probe_at;
+            }
+        }
+        *self = fresh;
     }
 
     /// Takes the replies from `address`. Returns whether one of them ends a suspicion.
     pub(super) fn receive(&mut self, replies: &[Echo], address: IpAddr, now: Duration) -> bool {
-        let is_answered = |&(sequence, _): &(u16, Duration)| replies.contains(&Echo { address, sequence });
+        let is_answered = |probe: &Probe| replies.contains(&Echo { address, sequence: probe.sequence });
         let Some(newest) = self.in_flight.iter().rposition(is_answered) else { return false };
-        let is_late = self.rtt + PATIENCE < self.waited(now) && self.waited(now) < BRIEF_SILENCE;
-        if is_late && (self.is_responding() || self.is_silent()) {
+
+        if self.was_briefly_silent(now) {
             self.false_alarms = self.recent_false_alarms(now).saturating_add(1);
-            self.last_false_alarm = now;
+            self.last_false_alarm_at = now;
         }
-        let sample = now - self.in_flight[newest].1;
-        // It rises at once and falls slowly, which allows for jitter.
-        self.rtt = sample.max(self.rtt * 7 / 8).clamp(INTERVAL, MAX_RTT);
+
+        // The estimate rises at once and falls slowly, which allows for jitter.
+        let sample = now - self.in_flight[newest].sent_at;
+        let decayed = self.rtt * 7 / 8;
+        self.rtt = sample.max(decayed).clamp(INTERVAL, MAX_RTT);
+        // Older probes may have been lost, but that says nothing once a later one is answered.
         self.in_flight.drain(..=newest);
-        match self.state {
-            _ if !self.is_watched => self.state = State::Surveyed,
-            State::Responding { since } => self.is_blocked &= now - since < UNBLOCK_TIME,
-            _ => self.state = State::Responding { since: now },
+
+        if !self.is_watched {
+            self.state = State::Surveyed;
+        } else if let State::Responding { since } = self.state {
+            if now - since >= UNBLOCK_TIME {
+                self.is_blocked = false;
+            }
+        } else {
+            self.state = State::Responding { since: now };
         }
-        (self.connection, self.is_connecting) = (None, false);
-        self.report.take().is_some()
+        self.connection = None;
+        self.is_connecting = false;
+
+        let was_suspected = self.report.is_some();
+        self.report = None;
+        was_suspected
+    }
+
+    /// Returns whether a reply that arrives now ends a false alarm. A silence that was tolerated counts too, so that
+    /// the tolerance lasts as long as its cause.
+    fn was_briefly_silent(&self, now: Duration) -> bool {
+        let has_responded_while_watched = self.is_responding() || self.is_silent();
+        let waited = self.waited(now);
+        has_responded_while_watched && waited > self.rtt + PATIENCE && waited < BRIEF_SILENCE
     }
 
     fn recent_false_alarms(&self, now: Duration) -> u32 {
-        if now - self.last_false_alarm < FALSE_ALARM_MEMORY { self.false_alarms } else { 0 }
+        let is_recent = now - self.last_false_alarm_at < FALSE_ALARM_MEMORY;
+        if is_recent { self.false_alarms } else { 0 }
     }
 
-    /// Returns `Some` if a suspicion is due, and whether it is the first. Repetitions are at least `spacing` apart.
-    pub(super) fn suspect(&mut self, now: Duration, spacing: Duration) -> Option<bool> {
-        let patience = if self.recent_false_alarms(now) < MAX_FALSE_ALARMS { PATIENCE } else { BRIEF_SILENCE };
-        let has_fallen_silent =
-            matches!(self.state, State::Surveyed | State::Responding { .. }) && self.waited(now) >= self.rtt + patience;
+    /// Notices if the host has fallen silent, and returns the suspicion that is due, if any. Repetitions are at least
+    /// `spacing` apart.
+    pub(super) fn suspect(&mut self, now: Duration, spacing: Duration) -> Option<DueReport> {
+        let waited = self.waited(now);
+        let is_unreliable = self.recent_false_alarms(now) >= MAX_FALSE_ALARMS;
+        let patience = if is_unreliable { BRIEF_SILENCE } else { PATIENCE };
+        let has_fallen_silent = self.is_expected_to_reply() && waited >= self.rtt + patience;
         if has_fallen_silent {
             self.state = State::Silent { since: now };
         }
+        if self.report.is_some() {
+            return self.repeat_report(now, spacing);
+        }
         // Its round-trip time may be unknown, so the longest one has to pass.
-        let ignores_connections = self.connection == Some(Connection::EndpointsSilent) && self.waited(now) >= MAX_RTT;
-        let Some(report) = &mut self.report else {
-            self.report = (has_fallen_silent || ignores_connections).then_some(Report { since: now, last: now });
-            return self.report.map(|_| true);
-        };
-        let age = now - report.since;
-        let interval = if age < ELECTION_PERIOD { REPORT_INTERVALS.0 } else { REPORT_INTERVALS.1 };
-        // The leader's check may have no way to see that such a host is up while its agent restarts.
-        let is_refuted = self.is_blocked && self.connection == Some(Connection::Answered);
-        (age < REPORT_PERIOD && !is_refuted && now >= report.last + interval.max(spacing)).then(|| {
-            report.last = now;
-            false
-        })
+        let ignores_connections = self.connection == Some(Connection::EndpointsSilent) && waited >= MAX_RTT;
+        if !has_fallen_silent && !ignores_connections {
+            return None;
+        }
+        self.report = Some(Report { first_sent_at: now, last_sent_at: now });
+        Some(DueReport::First)
     }
 
-    /// Returns whether to connect to the host now. Only if `is_close` is that repeated although nothing answers.
+    fn repeat_report(&mut self, now: Duration, spacing: Duration) -> Option<DueReport> {
+        // The leader's check may have no way to see that such a host is up while its agent restarts.
+        if self.is_blocked && self.answers_connections() {
+            return None;
+        }
+        let report = self.report.as_mut()?;
+        let age = now - report.first_sent_at;
+        if age >= REPORT_PERIOD {
+            return None;
+        }
+        let interval = if age < ELECTION_PERIOD { ELECTION_REPORT_INTERVAL } else { LATE_REPORT_INTERVAL };
+        if now < report.last_sent_at + interval.max(spacing) {
+            return None;
+        }
+        report.last_sent_at = now;
+        Some(DueReport::Repetition)
+    }
+
+    /// Returns whether to connect to the host now. The caller must then call [`Self::finish_connection`].
+    ///
+    /// `is_close` says whether it is one of the first successors. Only those are tried again although nothing answers.
     pub(super) fn start_connection(&mut self, now: Duration, is_close: bool) -> bool {
-        let needs_one = match self.state {
+        let needs_connection = match self.state {
             State::Unknown => !self.is_awaited(now),
             // It is suspected already, and most silences end sooner.
             State::Silent { .. } => self.waited(now) >= MAX_RTT,
             State::Surveyed | State::Responding { .. } => false,
         };
-        let is_settled = !is_close && self.connection.is_some_and(|last| last != Connection::Answered);
-        let starts = needs_one && !is_settled && !self.is_connecting && now >= self.next_connection;
-        self.is_connecting |= starts;
-        starts
+        if !needs_connection || self.is_connecting || now < self.next_connection_at {
+            return false;
+        }
+        let was_unanswered = self.connection.is_some() && !self.answers_connections();
+        if was_unanswered && !is_close {
+            return false;
+        }
+        self.is_connecting = true;
+        true
     }
 
     /// Records the result of the connection. It is ignored if an echo reply has arrived since the start.
     pub(super) fn finish_connection(&mut self, result: Connection, now: Duration) {
-        if !std::mem::take(&mut self.is_connecting) {
+        if !self.is_connecting {
             return;
         }
-        let was_up = self.connection == Some(Connection::Answered);
-        let pause = match result {
-            Connection::Inconclusive => RETRY_INTERVAL,
+        self.is_connecting = false;
+        let was_up = self.answers_connections();
+        match result {
+            Connection::Inconclusive => {
+                self.next_connection_at = now + RETRY_INTERVAL;
+            }
             Connection::Answered => {
                 // One answer is not enough: the host may have come up after the last echo request.
-                self.is_blocked |= was_up;
+                if was_up {
+                    self.is_blocked = true;
+                }
                 self.connection = Some(result);
-                CONNECT_INTERVAL
+                self.next_connection_at = now + CONNECT_INTERVAL;
             }
             Connection::EndpointsSilent | Connection::Silent => {
-                self.report.take_if(|_| was_up);
-                (self.connection, self.is_blocked) = (Some(result), false);
-                SILENT_CONNECT_INTERVAL
+                // This is a new silence. The report from when the echo replies stopped would keep it from being raised.
+                if was_up {
+                    self.report = None;
+                }
+                self.is_blocked = false;
+                self.connection = Some(result);
+                self.next_connection_at = now + SILENT_CONNECT_INTERVAL;
             }
-        };
-        self.next_connection = now + pause;
+        }
     }
 
     /// Returns the interval between probes, given the number of successors that come before this one.
     pub(super) fn interval(&self, now: Duration, position: usize) -> Duration {
-        match self.state {
-            _ if !self.is_watched && (1..SURVEY_ATTEMPTS).contains(&self.in_flight.len()) => RETRY_INTERVAL,
-            _ if !self.is_watched => SURVEY_INTERVAL,
-            State::Surveyed | State::Responding { .. } => {
-                let is_overdue = (self.rtt..self.rtt + PATIENCE).contains(&self.waited(now));
-                if is_overdue { OVERDUE_INTERVAL } else { INTERVAL }
-            }
-            _ if self.is_up() => BLOCKED_INTERVAL,
-            State::Silent { since } if now - since < REPORT_PERIOD => INTERVAL,
-            State::Unknown if self.waited(now) < MAX_RTT => INTERVAL,
-            _ if position < NEAR => RETRY_INTERVAL,
-            _ => FAR_RETRY_INTERVAL,
+        if !self.is_watched {
+            // An unanswered survey is repeated soon, since it may just have been lost.
+            let is_repeating = (1..SURVEY_ATTEMPTS).contains(&self.in_flight.len());
+            return if is_repeating { RETRY_INTERVAL } else { SURVEY_INTERVAL };
+        }
+        let waited = self.waited(now);
+        if self.is_expected_to_reply() {
+            let is_overdue = waited >= self.rtt && waited < self.rtt + PATIENCE;
+            return if is_overdue { OVERDUE_INTERVAL } else { INTERVAL };
+        }
+        if self.answers_connections() {
+            return BLOCKED_INTERVAL;
+        }
+        // A reply would end the repetitions of a suspicion, or be the first from a distant host.
+        let is_reply_urgent = match self.state {
+            State::Silent { since } => now - since < REPORT_PERIOD,
+            _ => waited < MAX_RTT,
+        };
+        if is_reply_urgent {
+            INTERVAL
+        } else if position < NEAR {
+            RETRY_INTERVAL
+        } else {
+            FAR_RETRY_INTERVAL
         }
     }
 
     pub(super) fn is_probe_due(&self, now: Duration, interval: Duration) -> bool {
-        self.last_probe.is_none_or(|last| now - last >= interval)
+        match self.last_probe_at {
+            Some(last) => now - last >= interval,
+            None => true,
+        }
     }
 
+    /// Records that an echo request is being sent.
     pub(super) fn record_probe(&mut self, sequence: u16, now: Duration) {
         if self.in_flight.len() == MAX_IN_FLIGHT {
             self.in_flight.pop_front();
         }
-        self.in_flight.push_back((sequence, now));
-        self.last_probe = Some(now);
+        self.in_flight.push_back(Probe { sequence, sent_at: now });
+        self.last_probe_at = Some(now);
+        // It may have got a firewall since the last survey. A reply to this probe makes it `Surveyed` again.
         if !self.is_watched && self.in_flight.len() >= SURVEY_ATTEMPTS {
             self.state = State::Unknown;
         }

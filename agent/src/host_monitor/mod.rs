@@ -68,71 +68,108 @@ pub(crate) fn start_with_conditions(
         return None;
     }
     let (silent, receiver) = watch::channel(BTreeSet::new());
-    let (monitor, cancel) = (Monitor { node_name, shared, link, conditions, silent }, cancel.clone());
+    let monitor = Monitor { node_name, shared, link, conditions, silent };
+    let cancel = cancel.clone();
     tasks.spawn_infallible("host monitor", async move {
         cancel.run_until_cancelled(monitor.run()).await;
     });
     Some(receiver)
 }
 
+/// Does the IO for a [`Ring`].
 struct Monitor {
     node_name: String,
     shared: Arc<SharedView>,
+    /// Carries suspicions to the servers.
     link: ServerLink,
     conditions: Reporter,
+    /// The sender of [`SilentHosts`].
     silent: watch::Sender<BTreeSet<IpAddr>>,
 }
 
+/// The result of connecting to a successor.
+struct FinishedConnection {
+    successor: Successor,
+    result: Connection,
+}
+
 impl Monitor {
+    /// Ticks the ring for ever. Nothing but the timer wakes the loop, so each tick collects what has happened since.
     async fn run(self) {
         let mut ring = Ring::default();
         let mut sockets = EchoSockets::new();
+        let mut connections: JoinSet<FinishedConnection> = JoinSet::new();
         let nodes = self.shared.follow(Interest::Nodes);
-        let responding = metrics::gauge!("fairlead_agent_monitored_hosts");
-        metrics::counter!("fairlead_agent_host_suspicions_total").increment(0);
-        let (mut connections, report, mut published) = (JoinSet::new(), self.conditions.subscribe(), None);
+        let host_report = self.conditions.subscribe();
+        let mut published_condition = None;
         let mut timer = Timer::new();
+        let monitored_hosts = metrics::gauge!("fairlead_agent_monitored_hosts");
+        // The counter appears, as zero, before the first suspicion.
+        metrics::counter!("fairlead_agent_host_suspicions_total").increment(0);
         loop {
             nodes.take(|view, changes| {
                 if changes.all || changes.nodes {
                     ring.set_successors(ring::successors(&view.nodes, &self.node_name));
                 }
             });
-            while let Some(Ok((successor, result))) = connections.try_join_next() {
-                ring.finish_connection(&successor, result);
+            // These tasks are never aborted, so one without a result has panicked, which the panic hook reports.
+            while let Some(Ok(finished)) = connections.try_join_next() {
+                ring.finish_connection(&finished.successor, finished.result);
             }
-            let tick = ring.tick(&sockets.receive());
-            for probe in &tick.probes {
+            let replies = sockets.receive();
+            let tick = ring.tick(&replies);
+
+            for &probe in &tick.probes {
                 // A host that cannot be sent to is as useless to this node as one that does not reply.
-                let _ = sockets.send(*probe);
+                let _ = sockets.send(probe);
             }
-            let silent = ring.silent_addresses();
-            self.silent.send_if_modified(|old| std::mem::replace(old, silent.clone()) != silent);
+            self.publish_silent(ring.silent_addresses());
             self.report(&tick);
             for successor in tick.connections {
                 connections.spawn(self.connect(successor));
             }
+
             let condition = blocked::condition(&ring.blocked());
+            let has_changed = published_condition.as_ref() != Some(&condition);
             // A report with only this condition would replace the last run's before the host has been examined.
-            if published.as_ref() != Some(&condition) && is_examined(&report.borrow()) {
-                self.conditions.set_conditions(vec![published.insert(condition).clone()]);
+            if has_changed && is_examined(&host_report.borrow()) {
+                self.conditions.set_conditions(vec![condition.clone()]);
+                published_condition = Some(condition);
             }
-            responding.set(u32::try_from(ring.responding()).unwrap_or(u32::MAX));
-            // The ring's clock is right on average, because no beat is used twice.
-            timer.sleep_until(next_beat(Instant::now() + tick.delay / 2, tick.delay)).await;
+            let responding = u32::try_from(ring.responding()).unwrap_or(u32::MAX);
+            monitored_hosts.set(responding);
+
+            // The next tick is on the agent's common beat, at least half a delay away. The ring's clock is right on
+            // average, because no beat is used twice.
+            let earliest = Instant::now() + tick.delay / 2;
+            timer.sleep_until(next_beat(earliest, tick.delay)).await;
         }
     }
 
-    fn connect(&self, successor: Successor) -> impl Future<Output = (Successor, Connection)> + use<> {
+    /// Updates [`SilentHosts`], and wakes its receivers only if it changes.
+    fn publish_silent(&self, addresses: BTreeSet<IpAddr>) {
+        self.silent.send_if_modified(|published| {
+            if *published == addresses {
+                return false;
+            }
+            *published = addresses;
+            true
+        });
+    }
+
+    /// Looks up the endpoints on the host of `successor`, and returns a future that connects to that host.
+    fn connect(&self, successor: Successor) -> impl Future<Output = FinishedConnection> + use<> {
         let endpoints = self.shared.with_view(|view| {
-            blocked::endpoints_at(view.services.values().map(|service| &service.endpoints), &successor.addresses)
+            let services = view.services.values().map(|service| &service.endpoints);
+            blocked::endpoints_at(services, &successor.addresses)
         });
         async move {
             let result = blocked::connect(successor.primary, endpoints).await;
-            (successor, result)
+            FinishedConnection { successor, result }
         }
     }
 
+    /// Sends the suspicions of a tick to the servers, and logs the start and the end of each silence.
     fn report(&self, tick: &Tick) {
         for suspicion in &tick.suspicions {
             if suspicion.is_new {

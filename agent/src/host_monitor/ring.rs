@@ -7,7 +7,7 @@
 //! Invariant: the clock advances only by the delays that [`Ring::tick`] asks for. However long the agent is stalled, a
 //! host is suspected only after several probes to it have gone unanswered.
 
-use super::host::{Connection, Host, INTERVAL, RETRY_INTERVAL};
+use super::host::{Connection, DueReport, Host, INTERVAL, RETRY_INTERVAL};
 use fairlead_proto::v1::NodeItem;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -39,6 +39,7 @@ pub struct Successor {
     pub name: String,
     /// The address that is pinged.
     pub primary: IpAddr,
+    /// All of its addresses, starting with `primary`.
     pub addresses: Vec<IpAddr>,
 }
 
@@ -46,11 +47,17 @@ pub struct Successor {
 pub fn successors(nodes: &BTreeMap<String, NodeItem>, own_name: &str) -> Vec<Successor> {
     let after = nodes.range::<str, _>((Excluded(own_name), Unbounded));
     let before = nodes.range::<str, _>((Unbounded, Excluded(own_name)));
-    let successor = |(name, node): (&String, &NodeItem)| {
+    let mut successors = Vec::new();
+    for (name, node) in after.chain(before) {
+        // A node without a valid address cannot be pinged, so the ring passes over it.
         let addresses: Vec<IpAddr> = node.addresses.iter().filter_map(|address| address.parse().ok()).collect();
-        Some(Successor { name: name.clone(), primary: *addresses.first()?, addresses })
-    };
-    after.chain(before).filter_map(successor).take(MAX_SUCCESSORS).collect()
+        let Some(&primary) = addresses.first() else { continue };
+        successors.push(Successor { name: name.clone(), primary, addresses });
+        if successors.len() == MAX_SUCCESSORS {
+            break;
+        }
+    }
+    successors
 }
 
 /// A host that has stopped responding.
@@ -66,9 +73,11 @@ pub struct Suspicion {
 /// What to do after a tick.
 #[derive(Debug, Default)]
 pub struct Tick {
+    /// The echo requests to send.
     pub probes: Vec<Echo>,
     /// The hosts to connect to. The caller passes each result to [`Ring::finish_connection`].
     pub connections: Vec<Successor>,
+    /// The suspicions to send to the servers.
     pub suspicions: Vec<Suspicion>,
     /// The nodes whose silence has ended.
     pub recovered: Vec<String>,
@@ -79,52 +88,83 @@ pub struct Tick {
 /// The state of one node's part of the ring.
 #[derive(Default)]
 pub struct Ring {
-    hosts: Vec<(Successor, Host)>,
+    /// The successors, nearest first.
+    entries: Vec<Entry>,
+    /// The ring's clock: the sum of the delays of all ticks.
     now: Duration,
+    /// The sequence number of the last probe to any host.
     sequence: u16,
+}
+
+/// A successor, and what is known about its host.
+struct Entry {
+    successor: Successor,
+    host: Host,
 }
 
 impl Ring {
     /// Replaces the successors. Those whose addresses are unchanged keep their state.
     pub fn set_successors(&mut self, successors: Vec<Successor>) {
-        let mut old = std::mem::take(&mut self.hosts);
+        let mut old = std::mem::take(&mut self.entries);
         for successor in successors {
-            let known = old.iter_mut().find(|(known, _)| *known == successor);
-            self.hosts.push((successor, known.map(|(_, host)| std::mem::take(host)).unwrap_or_default()));
+            let entry = match old.iter().position(|entry| entry.successor == successor) {
+                Some(position) => old.swap_remove(position),
+                None => Entry { successor, host: Host::default() },
+            };
+            self.entries.push(entry);
         }
     }
 
-    /// Takes the replies that have arrived since the last tick.
+    /// Takes the replies that have arrived since the last tick, and returns what to do.
     pub fn tick(&mut self, replies: &[Echo]) -> Tick {
         let now = self.now;
-        let mut tick = Tick { delay: if self.hosts.is_empty() { RETRY_INTERVAL } else { INTERVAL }, ..Tick::default() };
-        let reported = self.hosts.iter().filter(|(_, host)| host.is_reported(now)).count();
+        let longest_delay = if self.entries.is_empty() { RETRY_INTERVAL } else { INTERVAL };
+        let mut tick = Tick { delay: longest_delay, ..Tick::default() };
+
+        // All suspicions share the server's rate limit, so the more there are, the more rarely each is repeated.
+        let reported = self.count(|host| host.is_reported(now));
         let spacing = REPORT_SPACING * u32::try_from(reported).unwrap_or(u32::MAX);
-        let mut connecting = self.hosts.iter().filter(|(_, host)| host.is_connecting()).count();
-        let (mut range, mut has_surveyed) = (Range::default(), false);
-        for (position, (successor, host)) in self.hosts.iter_mut().enumerate() {
-            if host.receive(replies, successor.primary, now) {
+        let mut connecting = self.count(Host::is_connecting);
+        let mut range = WatchedRange::default();
+        let mut has_surveyed = false;
+
+        for (position, Entry { successor, host }) in self.entries.iter_mut().enumerate() {
+            let has_recovered = host.receive(replies, successor.primary, now);
+            if has_recovered {
                 tick.recovered.push(successor.name.clone());
             }
-            host.set_watched(range.includes(host));
-            if host.is_watched() {
-                if let Some(is_new) = host.suspect(now, spacing) {
-                    tick.suspicions.push(Suspicion { node: successor.name.clone(), rtt: host.rtt(), is_new });
+
+            let is_watched = range.includes(host);
+            host.set_watched(is_watched);
+            if is_watched {
+                if let Some(report) = host.suspect(now, spacing) {
+                    let node = successor.name.clone();
+                    let is_new = report == DueReport::First;
+                    tick.suspicions.push(Suspicion { node, rtt: host.rtt(), is_new });
                 }
-                if connecting < MAX_CONNECTIONS && host.start_connection(now, position < WATCHED) {
+                let is_close = position < WATCHED;
+                if connecting < MAX_CONNECTIONS && host.start_connection(now, is_close) {
                     connecting += 1;
                     tick.connections.push(successor.clone());
                 }
                 range.add(host, now);
             }
+
             let interval = host.interval(now, position);
-            // One at a time, because each may need a neighbour lookup, which is a broadcast.
-            if host.is_probe_due(now, interval) && (host.is_watched() || !std::mem::replace(&mut has_surveyed, true)) {
-                self.sequence = self.sequence.wrapping_add(1);
-                host.record_probe(self.sequence, now);
-                tick.probes.push(Echo { address: successor.primary, sequence: self.sequence });
-            }
             tick.delay = tick.delay.min(interval);
+            if !host.is_probe_due(now, interval) {
+                continue;
+            }
+            if !is_watched {
+                // One survey per tick, because each may need a neighbour lookup, which is a broadcast.
+                if has_surveyed {
+                    continue;
+                }
+                has_surveyed = true;
+            }
+            self.sequence = self.sequence.wrapping_add(1);
+            host.record_probe(self.sequence, now);
+            tick.probes.push(Echo { address: successor.primary, sequence: self.sequence });
         }
         self.now += tick.delay;
         tick
@@ -132,47 +172,76 @@ impl Ring {
 
     /// Records the result of a connection that a [`Tick`] asked for.
     pub(super) fn finish_connection(&mut self, successor: &Successor, result: Connection) {
-        if let Some((_, host)) = self.hosts.iter_mut().find(|(known, _)| known == successor) {
-            host.finish_connection(result, self.now);
+        // The node may have left the ring or changed its addresses meanwhile.
+        let entry = self.entries.iter_mut().find(|entry| entry.successor == *successor);
+        if let Some(entry) = entry {
+            entry.host.finish_connection(result, self.now);
         }
     }
 
-    /// Returns the names and addresses of the watched hosts that are up but do not answer echo requests.
-    pub fn blocked(&self) -> Vec<(&str, IpAddr)> {
-        let blocked = self.hosts.iter().filter(|(_, host)| host.is_blocked());
-        blocked.map(|(successor, _)| (successor.name.as_str(), successor.primary)).collect()
+    /// Returns the watched hosts that are up but do not answer echo requests.
+    pub fn blocked(&self) -> Vec<&Successor> {
+        let mut blocked = Vec::new();
+        for entry in &self.entries {
+            if entry.host.is_blocked() {
+                blocked.push(&entry.successor);
+            }
+        }
+        blocked
     }
 
     /// Returns the addresses of the hosts that used to respond and no longer do.
     pub fn silent_addresses(&self) -> BTreeSet<IpAddr> {
-        let silent = self.hosts.iter().filter(|(_, host)| host.is_silent());
-        silent.flat_map(|(successor, _)| successor.addresses.iter().copied()).collect()
+        let mut addresses = BTreeSet::new();
+        for entry in &self.entries {
+            if entry.host.is_silent() {
+                addresses.extend(&entry.successor.addresses);
+            }
+        }
+        addresses
     }
 
     /// Returns the number of watched hosts that respond.
     pub fn responding(&self) -> usize {
-        self.hosts.iter().filter(|(_, host)| host.is_responding()).count()
+        self.count(Host::is_responding)
+    }
+
+    /// Returns the number of hosts for which `condition` holds.
+    fn count(&self, condition: impl Fn(&Host) -> bool) -> usize {
+        self.entries.iter().filter(|entry| condition(&entry.host)).count()
     }
 }
 
-/// Decides how far to watch, from the watched hosts so far.
+/// Decides how far to watch. A tick walks along the ring, and adds each watched host that it passes.
 #[derive(Default)]
-struct Range {
+struct WatchedRange {
+    /// The number of hosts that are known to be up.
     up: usize,
+    /// The number of hosts whose first reply may still come.
     awaited: usize,
     /// The number of failed hosts since the last one that is up.
     failed: usize,
 }
 
-impl Range {
+impl WatchedRange {
+    /// Returns whether the `next` host in the ring is to be watched.
     fn includes(&self, next: &Host) -> bool {
-        let lookahead = if self.failed < WATCHED { 0 } else { LOOKAHEAD * self.failed };
-        self.up < WATCHED && (next.is_watched() || self.up + self.awaited < WATCHED + lookahead)
+        if self.up >= WATCHED {
+            return false;
+        }
+        // It stays watched until enough hosts before it are up, because a change discards what is known about it.
+        if next.is_watched() {
+            return true;
+        }
+        // Finding the end of a long run of dead hosts two at a time would take a timeout for each pair.
+        let lookahead = if self.failed >= WATCHED { LOOKAHEAD * self.failed } else { 0 };
+        self.up + self.awaited < WATCHED + lookahead
     }
 
     fn add(&mut self, host: &Host, now: Duration) {
         if host.is_up() {
-            (self.up, self.failed) = (self.up + 1, 0);
+            self.up += 1;
+            self.failed = 0;
         } else if host.is_awaited(now) {
             self.awaited += 1;
         } else {

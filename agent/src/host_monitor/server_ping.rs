@@ -14,25 +14,32 @@ const INTERVAL: Duration = Duration::from_millis(400);
 pub(crate) struct ServerPing {
     sockets: EchoSockets,
     address: IpAddr,
-    next: Instant,
+    next_request_at: Instant,
     /// Whether the request before the last one was answered.
     was_answered: bool,
 }
 
 impl ServerPing {
     pub(crate) fn new(address: IpAddr) -> Self {
-        Self { sockets: EchoSockets::new(), address, next: Instant::now(), was_answered: false }
+        Self { sockets: EchoSockets::new(), address, next_request_at: Instant::now(), was_answered: false }
     }
 
     /// Waits until a request goes unanswered after one that was answered. That may be mere packet loss. Cancel safe.
     pub(crate) async fn missed_reply(&mut self) {
         loop {
-            tokio::time::sleep_until(self.next).await;
-            self.next = Instant::now() + INTERVAL;
-            let is_answered = self.sockets.receive().iter().any(|reply| reply.address == self.address);
+            tokio::time::sleep_until(self.next_request_at).await;
+            self.next_request_at = Instant::now() + INTERVAL;
+
+            // Any reply is a sign of life, so the requests need no sequence numbers.
+            let replies = self.sockets.receive();
+            let is_answered = replies.iter().any(|reply| reply.address == self.address);
             // A request that cannot be sent counts as unanswered.
             let _ = self.sockets.send(Echo { address: self.address, sequence: 0 });
-            if std::mem::replace(&mut self.was_answered, is_answered) && !is_answered {
+
+            // A host that never answers may have a firewall, so only the change means something.
+            let has_fallen_silent = self.was_answered && !is_answered;
+            self.was_answered = is_answered;
+            if has_fallen_silent {
                 return;
             }
         }

@@ -87,7 +87,7 @@ impl Cluster {
                 reports.first_suspicion = reports.first_suspicion.into_iter().chain([now]).min();
                 reports.suspicions += 1;
             }
-            let named: BTreeSet<usize> = ring.blocked().into_iter().map(|(_, address)| index_of(address)).collect();
+            let named: BTreeSet<usize> = ring.blocked().into_iter().map(|node| index_of(node.primary)).collect();
             named.symmetric_difference(&blocked).for_each(|index| self.reports[*index].blocked.push(now));
             (blocked, now) = (named, now + tick.delay);
         }
