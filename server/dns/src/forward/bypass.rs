@@ -10,24 +10,36 @@ use std::path::Path;
 ///
 /// Returns no address if the C library should resolve it: on a host that is not set up, and for a name in `/etc/hosts`.
 pub async fn lookup_directly(host: String) -> Vec<IpAddr> {
-    let name = Name::from_ascii(&host).ok();
-    let needs_bypass = move || {
-        HostFiles::read(Path::new("/")).is_installed()
-            && !is_in_hosts_file(&std::fs::read("/etc/hosts").unwrap_or_default(), &host)
-    };
-    let (Some(name), Ok(true)) = (name, tokio::task::spawn_blocking(needs_bypass).await) else { return Vec::new() };
+    // Every failure here leaves the name to the C library, whose error the caller reports.
+    let Ok(name) = Name::from_ascii(&host) else { return Vec::new() };
+    let checked = tokio::task::spawn_blocking(move || needs_bypass(&host)).await;
+    if !checked.unwrap_or(false) {
+        return Vec::new();
+    }
     let forwarder = Forwarder::like_host().await;
-    forwarder.search(&name, forwarder.cluster_domain().as_ref()).await.unwrap_or_default()
+    let cluster_domain = forwarder.cluster_domain();
+    let addresses = forwarder.search(&name, cluster_domain.as_ref()).await;
+    addresses.unwrap_or_default()
+}
+
+/// Returns whether the C library would ask Fairlead about `host`. Blocks.
+fn needs_bypass(host: &str) -> bool {
+    if !HostFiles::read(Path::new("/")).is_installed() {
+        return false;
+    }
+    // A file that cannot be read has no names for the C library either.
+    let hosts_file = std::fs::read("/etc/hosts").unwrap_or_default();
+    !is_in_hosts_file(&hosts_file, host)
 }
 
 fn is_in_hosts_file(bytes: &[u8], host: &str) -> bool {
-    let names = |line: &'_ str| {
-        line.split('#')
-            .next()
-            .unwrap_or_default()
-            .split_whitespace()
-            .skip(1)
-            .any(|name| name.eq_ignore_ascii_case(host))
-    };
-    String::from_utf8_lossy(bytes).lines().any(names)
+    for line in String::from_utf8_lossy(bytes).lines() {
+        let without_comment = line.split('#').next().unwrap_or_default();
+        // The first word is the address.
+        let mut names = without_comment.split_whitespace().skip(1);
+        if names.any(|name| name.eq_ignore_ascii_case(host)) {
+            return true;
+        }
+    }
+    false
 }

@@ -10,6 +10,7 @@ const MAX_ENTRIES: usize = 32;
 /// Maximum length of a zone in characters. It leaves room for the labels of a loop probe.
 const MAX_ZONE_LENGTH: usize = 200;
 const DEFAULT_PORT: u16 = 53;
+const ROOT_ZONE: &str = ".";
 
 /// A name server that queries are forwarded to, written as `[ZONE=]IP[:PORT]`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -44,15 +45,17 @@ impl FromStr for Upstream {
     type Err = UpstreamError;
 
     fn from_str(text: &str) -> Result<Self, UpstreamError> {
-        let (zone, address) = match text.split_once('=') {
-            Some((".", address)) => (None, address),
-            Some((zone, address)) => {
-                (Some(parse_zone(zone).ok_or_else(|| UpstreamError::Zone(text.to_owned()))?), address)
-            }
-            None => (None, text),
+        // The root zone has every name, so it is the same as none.
+        let (zone_text, address_text) = text.split_once('=').unwrap_or((ROOT_ZONE, text));
+        let zone = if zone_text == ROOT_ZONE {
+            None
+        } else {
+            let zone = parse_zone(zone_text).ok_or_else(|| UpstreamError::Zone(text.to_owned()))?;
+            Some(zone)
         };
-        let address = parse_address(address).ok_or_else(|| UpstreamError::Address(text.to_owned()))?;
-        if address.port() == 0 || address.ip().is_unspecified() || address.ip().is_multicast() {
+        let address = parse_address(address_text).ok_or_else(|| UpstreamError::Address(text.to_owned()))?;
+        let is_one_host = !address.ip().is_unspecified() && !address.ip().is_multicast();
+        if !is_one_host || address.port() == 0 {
             return Err(UpstreamError::NotUnicast(text.to_owned()));
         }
         Ok(Self { zone, address })
@@ -61,15 +64,22 @@ impl FromStr for Upstream {
 
 impl fmt::Display for Upstream {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if let Some(zone) = self.zone.as_ref().filter(|zone| !zone.is_root()) {
+        if let Some(zone) = &self.zone
+            && !zone.is_root()
+        {
             write!(formatter, "{}=", zone.to_ascii().trim_end_matches('.'))?;
         }
         write!(formatter, "{}", self.address)
     }
 }
 
+/// Returns the zone in lower case and fully qualified.
 fn parse_zone(text: &str) -> Option<Name> {
-    if text.is_empty() || text.len() > MAX_ZONE_LENGTH || text.contains(['*', '\\']) {
+    if text.is_empty() || text.len() > MAX_ZONE_LENGTH {
+        return None;
+    }
+    // hickory would accept wildcards and escapes.
+    if text.contains(['*', '\\']) {
         return None;
     }
     let mut zone = Name::from_ascii(text).ok()?.to_lowercase();
@@ -77,12 +87,15 @@ fn parse_zone(text: &str) -> Option<Name> {
     Some(zone)
 }
 
+/// Parses `IP[:PORT]`.
 fn parse_address(text: &str) -> Option<SocketAddr> {
     if let Ok(address) = text.parse::<SocketAddr>() {
         return Some(address);
     }
-    let ip = match text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-        Some(bracketed) => IpAddr::V6(bracketed.parse::<Ipv6Addr>().ok()?),
+    // An IPv6 address may have brackets even without a port.
+    let in_brackets = text.strip_prefix('[').and_then(|rest| rest.strip_suffix(']'));
+    let ip = match in_brackets {
+        Some(inner) => IpAddr::V6(inner.parse::<Ipv6Addr>().ok()?),
         None => text.parse::<IpAddr>().ok()?,
     };
     Some(SocketAddr::new(ip, DEFAULT_PORT))
@@ -109,12 +122,17 @@ impl ForwardConfig {
             return Err(UpstreamError::TooMany(entries.len()));
         }
         let mut config = Self { upstreams: Vec::new(), host_resolvers: Some(host_resolvers) };
-        for entry in entries.iter().map(|entry| entry.trim()).filter(|entry| !entry.is_empty()) {
+        for entry in entries {
+            let entry = entry.trim();
+            if entry.is_empty() {
+                continue;
+            }
             if entry == "none" {
                 config.host_resolvers = None;
                 continue;
             }
             let upstream: Upstream = entry.parse()?;
+            // An upstream without a zone takes all the names that the host's resolvers would get.
             if upstream.zone.is_none() {
                 config.host_resolvers = None;
             }

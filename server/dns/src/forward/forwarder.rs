@@ -1,7 +1,10 @@
 //! The [`Forwarder`]: answers from the cache, shares queries in flight, and follows CNAME chains across zones.
+//!
+//! A *lookup* resolves a question as far as the upstreams of one zone are responsible. A client's query needs several
+//! if its CNAME chain leaves the zone, and all queries for the same question share one.
 
 use super::cache::{self, Cache};
-use super::config::ForwardConfig;
+use super::config::{ForwardConfig, Upstream};
 use super::failover;
 use super::health::Status;
 use super::limits::Limits;
@@ -12,7 +15,7 @@ use crate::host_resolvers::{Policy, PolicyReader};
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::lock::ignore_poison;
 use futures::FutureExt as _;
-use futures::future::{BoxFuture, FusedFuture as _, OptionFuture, Shared};
+use futures::future::{BoxFuture, FusedFuture as _, Shared};
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::{Name, RecordType};
 use metrics::Counter;
@@ -28,17 +31,22 @@ const MIN_READ_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of times that a CNAME chain may pass from one zone's upstreams to another's.
 const MAX_ZONE_CHANGES: usize = 4;
 
-type SharedOutcome = Shared<BoxFuture<'static, Outcome>>;
+/// A lookup in flight. It has no task of its own: the queries that wait for it drive it.
+type SharedLookup = Shared<BoxFuture<'static, Outcome>>;
 
-/// The queries that wait for a lookup drive it. If one gives up, a task finishes the lookup for the cache.
-struct Finish(SharedOutcome);
+/// A query's wait for a lookup. If the query gives up, a task finishes the lookup for the cache.
+struct Waiting {
+    lookup: SharedLookup,
+}
 
-impl Drop for Finish {
+impl Drop for Waiting {
     fn drop(&mut self) {
-        if !self.0.is_terminated()
-            && let Ok(runtime) = tokio::runtime::Handle::try_current()
-        {
-            runtime.spawn(self.0.clone());
+        if self.lookup.is_terminated() {
+            return;
+        }
+        // Without a runtime, nobody is left to use the answer.
+        if let Ok(runtime) = tokio::runtime::Handle::try_current() {
+            runtime.spawn(self.lookup.clone());
         }
     }
 }
@@ -46,26 +54,39 @@ impl Drop for Finish {
 /// Resolves names outside the cluster through upstream name servers.
 pub struct Forwarder {
     config: ForwardConfig,
+    /// Tells the addresses of this listener.
     is_own: Arc<dyn Fn(SocketAddr) -> bool + Send + Sync>,
+    /// The limits before the host's options are applied. [`Routes::limits`] has them afterwards.
     limits: Limits,
+    /// Whether `routes` has any upstream. It can be read without the lock.
     enabled: AtomicBool,
     /// Whether the host's policy has been read. Nothing is sent before, because it may demand TLS.
     has_policy: AtomicBool,
+    /// Replaced as a whole, so a lookup keeps the routes with which it started.
     routes: RwLock<Arc<Routes>>,
     lookups: Mutex<Lookups>,
+    /// A permit for each query that may wait for a lookup.
     waiting_queries: Semaphore,
     cache_hits: Counter,
     cache_misses: Counter,
-    /// Reads how the host uses its name servers, and when it last began to. Without it, the defaults apply.
-    host: tokio::sync::Mutex<(Option<PolicyReader>, Option<Instant>)>,
+    /// Locked for the whole of a reading, so that only one runs at a time.
+    host: tokio::sync::Mutex<HostReadings>,
 }
 
 /// Finished and unfinished lookups. They share a lock so that a question moves from one to the other atomically.
 struct Lookups {
     cache: Cache,
-    in_flight: KeyMap<SharedOutcome>,
+    in_flight: KeyMap<SharedLookup>,
     /// [`Routes::recoveries`] when the cached failures were last dropped.
     recoveries: u64,
+}
+
+/// The readings of the host's configuration.
+struct HostReadings {
+    /// Reads how the host uses its name servers. Without it, the defaults apply.
+    reader: Option<PolicyReader>,
+    /// When the last complete reading began.
+    last_began_at: Option<Instant>,
 }
 
 impl Forwarder {
@@ -76,25 +97,34 @@ impl Forwarder {
     #[must_use]
     pub fn new(config: ForwardConfig, is_own: Arc<dyn Fn(SocketAddr) -> bool + Send + Sync>) -> Arc<Self> {
         let forwards = config.host_resolvers.is_some() || !config.upstreams.is_empty();
-        Self::with_limits(config, is_own, Limits::default(), forwards.then(PolicyReader::default))
+        let reader = if forwards { Some(PolicyReader::default()) } else { None };
+        Self::with_limits(config, is_own, Limits::default(), reader)
     }
 
     /// Creates a forwarder for a few look-ups of this process, which resolves names as the host did before the set-up.
     pub(crate) async fn like_host() -> Arc<Self> {
         let config = ForwardConfig { upstreams: Vec::new(), host_resolvers: Some(crate::host_resolvers::read) };
+        // It has no listener.
+        let is_own = Arc::new(|_| false);
+        // Its upstreams never count as in use, so they get no health checks and no loop probes.
         let limits = Limits { idle_after: Duration::ZERO, ..Limits::default() };
-        let forwarder = Self::with_limits(config, Arc::new(|_| false), limits, Some(PolicyReader::with_link_zones()));
+        let forwarder = Self::with_limits(config, is_own, limits, Some(PolicyReader::with_link_zones()));
         forwarder.refresh(Duration::ZERO).await;
         forwarder
     }
 
+    /// Like [`Self::new`], with other limits and another source of the host's policy.
     pub(super) fn with_limits(
         config: ForwardConfig,
         is_own: Arc<dyn Fn(SocketAddr) -> bool + Send + Sync>,
         limits: Limits,
         reader: Option<PolicyReader>,
     ) -> Arc<Self> {
-        let cache = Cache::new(limits.cache_entries, limits.cache_bytes);
+        let lookups = Lookups {
+            cache: Cache::new(limits.cache_entries, limits.cache_bytes),
+            in_flight: KeyMap::default(),
+            recoveries: 0,
+        };
         let forwarder = Self {
             config,
             is_own,
@@ -102,14 +132,18 @@ impl Forwarder {
             enabled: AtomicBool::new(false),
             has_policy: AtomicBool::new(reader.is_none()),
             routes: RwLock::default(),
-            lookups: Mutex::new(Lookups { cache, in_flight: KeyMap::default(), recoveries: 0 }),
+            lookups: Mutex::new(lookups),
             waiting_queries: Semaphore::new(limits.waiting_queries),
             cache_hits: metrics::counter!("fairlead_dns_cache_hits_total"),
             cache_misses: metrics::counter!("fairlead_dns_cache_misses_total"),
-            host: tokio::sync::Mutex::new((reader, None)),
+            host: tokio::sync::Mutex::new(HostReadings { reader, last_began_at: None }),
         };
-        forwarder
-            .update_routes(forwarder.config.host_resolvers.map(|read| read()).unwrap_or_default(), Policy::default());
+        // The policy can only be read asynchronously, but `is_enabled` and `serves` must work from the start.
+        let host_resolvers = match forwarder.config.host_resolvers {
+            Some(read) => read(),
+            None => Vec::new(),
+        };
+        forwarder.update_routes(host_resolvers, Policy::default());
         Arc::new(forwarder)
     }
 
@@ -138,39 +172,56 @@ impl Forwarder {
             return Ok(Resolved::from_code(ResponseCode::Refused));
         }
         if !self.has_policy.load(Ordering::Acquire) {
+            // A reading of any age will do. The future is boxed, because only the first queries need it.
             Box::pin(self.refresh(Duration::MAX)).await;
         }
-        let name = &question.name;
-        if is_probe_name(name) && self.routes().servers.iter().any(|server| server.recognize_probe(name)) {
+        if self.recognize_probe(&question.name) {
             return Err(ForwardError::Loop);
         }
-        let mut resolved = self.follow_chain(question).await.inspect_err(|error| {
-            metrics::counter!("fairlead_dns_forward_failures_total", "reason" => error.label()).increment(1);
-        })?;
-        for record in resolved.answer.answers.iter_mut().filter(|record| record.name.eq_ignore_root(name)) {
-            record.name = name.clone();
+        let mut resolved = match self.follow_chain(question).await {
+            Ok(resolved) => resolved,
+            Err(error) => {
+                metrics::counter!("fairlead_dns_forward_failures_total", "reason" => error.label()).increment(1);
+                return Err(error);
+            }
+        };
+        // Lookups use lower case, and the client gets its own spelling back.
+        for record in &mut resolved.answer.answers {
+            if record.name.eq_ignore_root(&question.name) {
+                record.name = question.name.clone();
+            }
         }
         Ok(resolved)
     }
 
+    /// Returns true, and marks its upstream as looping, if `name` is that of one of this forwarder's loop probes.
+    fn recognize_probe(&self, name: &Name) -> bool {
+        // This spares ordinary queries the locks.
+        if !is_probe_name(name) {
+            return false;
+        }
+        self.routes().servers.iter().any(|server| server.recognize_probe(name))
+    }
+
+    /// Looks up the question, and then each name at which its CNAME chain enters another zone.
     async fn follow_chain(self: &Arc<Self>, question: &Question) -> Result<Resolved, ForwardError> {
         let Segment { mut resolved, mut next } = self.lookup(Key::new(question, &question.name)).await?;
         let mut zone_changes = 0;
-        // A chain that leads to a name without an upstream ends there.
-        while let Some(name) = next.take().filter(|name| self.serves(name)) {
+        while let Some(name) = next {
+            // A chain that leads to a name without an upstream ends there.
+            if !self.serves(&name) {
+                break;
+            }
             zone_changes += 1;
             if zone_changes > MAX_ZONE_CHANGES {
                 return Ok(Resolved::from_code(ResponseCode::ServFail));
             }
             let rest = self.lookup(Key::new(question, &name)).await?;
+            // A failure anywhere in the chain is a failure of the whole question.
             if rest.resolved.answer.code == ResponseCode::ServFail {
                 return Ok(rest.resolved);
             }
-            resolved.authentic_data &= rest.resolved.authentic_data;
-            resolved.answer.code = rest.resolved.answer.code;
-            resolved.answer.answers.extend(rest.resolved.answer.answers);
-            resolved.answer.authority.extend(rest.resolved.answer.authority);
-            resolved.answer.additionals.extend(rest.resolved.answer.additionals);
+            resolved.append(rest.resolved);
             next = rest.next;
         }
         Ok(resolved)
@@ -178,58 +229,73 @@ impl Forwarder {
 
     /// Resolves `question` within its zone.
     async fn lookup(self: &Arc<Self>, question: Key) -> Outcome {
-        let (_permit, outcome) = {
+        // The permit is held during the wait, and the lock is not.
+        let _permit;
+        let lookup = {
             let mut lookups = self.lookups.locked();
-            let cached = lookups.cache.get(&question, Instant::now());
-            if let Some(outcome) =
-                cached.filter(|outcome| !cache::is_failure(outcome) || !self.has_recovered(&mut lookups))
-            {
+            if let Some(outcome) = self.cached(&mut lookups, &question) {
                 self.cache_hits.increment(1);
                 return outcome;
             }
             self.cache_misses.increment(1);
-            let permit = self.waiting_queries.try_acquire().map_err(|_| ForwardError::Overload)?;
-            (permit, self.join_or_start(&mut lookups, question)?)
+            _permit = self.waiting_queries.try_acquire().map_err(|_| ForwardError::Overload)?;
+            self.join_or_start(&mut lookups, question)?
         };
-        (&mut Finish(outcome).0).await
+        let mut waiting = Waiting { lookup };
+        (&mut waiting.lookup).await
     }
 
-    /// Returns true, and drops the cached failures, if an upstream has come back since the last call.
-    fn has_recovered(&self, lookups: &mut Lookups) -> bool {
-        let recoveries = self.routes().recoveries();
-        let has_recovered = std::mem::replace(&mut lookups.recoveries, recoveries) != recoveries;
-        if has_recovered {
-            lookups.cache.clear_failures();
+    /// Returns the cached outcome, unless it is a failure and an upstream has come back since the last such check.
+    fn cached(&self, lookups: &mut Lookups, question: &Key) -> Option<Outcome> {
+        let outcome = lookups.cache.get(question, Instant::now())?;
+        if !cache::is_failure(&outcome) {
+            return Some(outcome);
         }
-        has_recovered
+        let recoveries = self.routes().recoveries();
+        if recoveries == lookups.recoveries {
+            return Some(outcome);
+        }
+        lookups.recoveries = recoveries;
+        lookups.cache.clear_failures();
+        None
     }
 
-    fn join_or_start(self: &Arc<Self>, lookups: &mut Lookups, question: Key) -> Result<SharedOutcome, ForwardError> {
-        if let Some(outcome) = lookups.in_flight.get(&question) {
-            return Ok(outcome.clone());
+    /// Returns the lookup of `question` that is in flight, or a new one. That runs when it is first polled.
+    fn join_or_start(self: &Arc<Self>, lookups: &mut Lookups, question: Key) -> Result<SharedLookup, ForwardError> {
+        if let Some(lookup) = lookups.in_flight.get(&question) {
+            return Ok(lookup.clone());
         }
         let routes = self.routes();
         if routes.zone_of(&question.name).is_none() || !self.has_policy.load(Ordering::Acquire) {
             return Err(ForwardError::NoUpstream);
         }
-        // Queries to dead upstreams last until the deadline, and must leave room for other zones.
-        let (count, limit) = (lookups.in_flight.len(), self.limits.questions);
-        if count >= limit || (count >= limit * 3 / 4 && !routes.is_healthy(&question.name)) {
+        let in_flight = lookups.in_flight.len();
+        if in_flight >= self.limits.questions {
             return Err(ForwardError::Overload);
         }
-        let outcome = Arc::clone(self).ask_and_store(routes, question.clone()).boxed().shared();
-        lookups.in_flight.insert(question, outcome.clone());
-        Ok(outcome)
+        // Queries to dead upstreams last until the deadline, and must leave room for other zones.
+        let is_nearly_full = in_flight >= self.limits.questions * 3 / 4;
+        if is_nearly_full && !routes.is_healthy(&question.name) {
+            return Err(ForwardError::Overload);
+        }
+        let asking = Arc::clone(self).ask_and_store(routes, question.clone());
+        let lookup = asking.boxed().shared();
+        lookups.in_flight.insert(question, lookup.clone());
+        Ok(lookup)
     }
 
+    /// Asks the upstreams, and moves the question from the lookups in flight to the cache.
     async fn ask_and_store(self: Arc<Self>, routes: Arc<Routes>, question: Key) -> Outcome {
-        let (outcome, is_substitute) = failover::ask(&routes, &question).await;
+        let reply = failover::ask(&routes, &question).await;
         let mut lookups = self.lookups.locked();
         lookups.in_flight.remove(&question);
-        if Arc::ptr_eq(&routes, &self.routes()) && !is_probe_name(&question.name) {
-            lookups.cache.insert(&question, &outcome, is_substitute, Instant::now());
+        // The answer of an upstream that has been replaced must not enter the cache of its successor. And another
+        // process's loop probe has a random name, which nobody asks for again.
+        let are_routes_current = Arc::ptr_eq(&routes, &self.routes());
+        if are_routes_current && !is_probe_name(&question.name) {
+            lookups.cache.insert(&question, &reply.outcome, reply.origin, Instant::now());
         }
-        outcome
+        reply.outcome
     }
 
     /// Tests the upstreams that are in use, follows changes of the host's resolvers and updates the gauges. It never
@@ -237,7 +303,8 @@ impl Forwarder {
     pub async fn run(self: Arc<Self>) {
         loop {
             let is_in_use = self.routes().servers.iter().any(|server| server.is_in_use());
-            self.refresh(if is_in_use { self.limits.check_interval } else { self.limits.refresh_interval }).await;
+            let max_age = if is_in_use { self.limits.check_interval } else { self.limits.refresh_interval };
+            self.refresh(max_age).await;
             for server in &self.routes().servers {
                 server.start_due_tests();
             }
@@ -250,25 +317,35 @@ impl Forwarder {
     /// together share a reading.
     pub(super) async fn refresh(&self, max_age: Duration) {
         let called_at = Instant::now();
-        let (reader, read_at) = &mut *self.host.lock().await;
-        if let Some(read_at) = *read_at {
-            if called_at.saturating_duration_since(read_at) <= max_age {
+        let mut host = self.host.lock().await;
+        if let Some(last_began_at) = host.last_began_at {
+            // A reading that began while this call waited for the lock has the age zero.
+            let age = called_at.saturating_duration_since(last_began_at);
+            if age <= max_age {
                 return;
             }
-            tokio::time::sleep(MIN_READ_INTERVAL.saturating_sub(read_at.elapsed())).await;
+            let pause = MIN_READ_INTERVAL.saturating_sub(last_began_at.elapsed());
+            tokio::time::sleep(pause).await;
         }
         let began_at = Instant::now();
         let _call = fairlead_proto::hangs::track("reading the host's resolver settings");
+
         // The addresses come first, so that no new name server is used without its settings.
-        let read = OptionFuture::from(self.config.host_resolvers.map(tokio::task::spawn_blocking));
-        let Ok(host_resolvers) = read.await.unwrap_or(Ok(Vec::new())) else { return };
-        let policy = match reader {
-            Some(reader) => reader.read().await,
-            None => Some(Policy::default()),
-        };
-        let Some(policy) = policy else { return };
+        let mut host_resolvers = Vec::new();
+        if let Some(read) = self.config.host_resolvers {
+            // This fails if the runtime is shutting down, or after a panic, which the panic hook reports.
+            let Ok(addresses) = tokio::task::spawn_blocking(read).await else { return };
+            host_resolvers = addresses;
+        }
+        let mut policy = Policy::default();
+        if let Some(reader) = &mut host.reader {
+            // There is none if the runtime is shutting down.
+            let Some(current) = reader.read().await else { return };
+            policy = current;
+        }
+
         self.update_routes(host_resolvers, policy);
-        *read_at = Some(began_at);
+        host.last_began_at = Some(began_at);
         self.has_policy.store(true, Ordering::Release);
     }
 
@@ -284,43 +361,64 @@ impl Forwarder {
 
     /// Returns whether `server` is in `--dns-upstream`.
     pub(super) fn is_explicit(&self, server: &NameServer) -> bool {
-        let has_zone =
-            |zone: &Option<Name>| zone.as_ref().map_or(server.zone.is_root(), |zone| zone.eq_ignore_root(&server.zone));
-        self.config.upstreams.iter().any(|upstream| upstream.address == server.address && has_zone(&upstream.zone))
+        let is_server = |upstream: &Upstream| {
+            let has_same_zone = match &upstream.zone {
+                Some(zone) => zone.eq_ignore_root(&server.zone),
+                None => server.zone.is_root(),
+            };
+            has_same_zone && upstream.address == server.address
+        };
+        self.config.upstreams.iter().any(is_server)
     }
 
+    /// Replaces the routes, if the host's settings have changed them.
     fn update_routes(&self, mut host_resolvers: Vec<SocketAddr>, mut policy: Policy) {
-        policy.routes.retain(|route| self.config.host_resolvers.is_some() && !(self.is_own)(route.address));
+        // The policy's routes lead to name servers of the host, so they are used only if those are.
+        if self.config.host_resolvers.is_none() {
+            policy.routes.clear();
+        }
+        // Forwarding to this listener would be a loop.
+        policy.routes.retain(|route| !(self.is_own)(route.address));
         host_resolvers.retain(|address| !(self.is_own)(*address));
+
         let current = self.routes();
         let routes = current.updated(&self.config.upstreams, &host_resolvers, policy, self.limits);
         if routes.has_same_servers(&current) {
+            // The cached answers stay valid.
             if routes.policy != current.policy {
-                *ignore_poison(self.routes.write()) = Arc::new(routes);
+                self.set_routes(routes);
             }
             return;
         }
-        let upstreams: Vec<String> =
-            routes.servers.iter().map(|server| format!("{}={}", server.zone, server.address)).collect();
+
+        let mut upstreams = Vec::new();
+        for server in &routes.servers {
+            upstreams.push(format!("{}={}", server.zone, server.address));
+        }
         tracing::info!(upstreams = %upstreams.join(","), "using DNS upstreams");
         self.enabled.store(!routes.servers.is_empty(), Ordering::Relaxed);
-        *ignore_poison(self.routes.write()) = Arc::new(routes);
+        self.set_routes(routes);
         // Other resolvers, such as those of a VPN, can have other answers.
         self.lookups.locked().cache.clear();
     }
 
     fn update_gauges(&self) {
         let routes = self.routes();
-        for (status, label) in [(Status::Up, "up"), (Status::Down, "down"), (Status::Looping, "looping")] {
+        for status in Status::ALL {
             let count = routes.servers.iter().filter(|server| server.status() == status).count();
-            metrics::gauge!("fairlead_dns_forward_upstreams", "state" => label).set(count as f64);
+            metrics::gauge!("fairlead_dns_forward_upstreams", "state" => status.label()).set(count as f64);
         }
         let lookups = self.lookups.locked();
         metrics::gauge!("fairlead_dns_cache_entries").set(lookups.cache.entry_count() as f64);
         metrics::gauge!("fairlead_dns_cache_bytes").set(lookups.cache.bytes() as f64);
     }
 
+    /// Returns the current routes.
     pub(super) fn routes(&self) -> Arc<Routes> {
         ignore_poison(self.routes.read()).clone()
+    }
+
+    fn set_routes(&self, routes: Routes) {
+        *ignore_poison(self.routes.write()) = Arc::new(routes);
     }
 }

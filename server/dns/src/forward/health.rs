@@ -19,9 +19,24 @@ pub(super) enum Status {
     Looping,
 }
 
+impl Status {
+    pub const ALL: [Self; 3] = [Self::Up, Self::Down, Self::Looping];
+
+    /// Returns the value of the `state` label in metrics.
+    pub fn label(self) -> &'static str {
+        match self {
+            Self::Up => "up",
+            Self::Down => "down",
+            Self::Looping => "looping",
+        }
+    }
+}
+
+/// What queries and tests have shown about an upstream.
 #[derive(Debug, Default)]
 pub(super) struct Health {
     status: Status,
+    /// When a client's query last needed it.
     last_needed: Option<Instant>,
     last_response: Option<Instant>,
     /// Whether a health check has failed since the last response.
@@ -32,7 +47,9 @@ pub(super) struct Health {
     is_suspected: bool,
     check: Schedule,
     probe: Schedule,
+    /// The name in the latest loop probe.
     probe_name: Option<Name>,
+    /// Whether that probe has come back.
     probe_returned: bool,
 }
 
@@ -44,12 +61,19 @@ struct Schedule {
 }
 
 impl Schedule {
+    /// Returns whether a test starts.
     fn start_if_due(&mut self, now: Instant, interval: Duration) -> bool {
-        let due = !self.running && self.last_start.is_none_or(|start| now.saturating_duration_since(start) >= interval);
-        if due {
-            *self = Self { running: true, last_start: Some(now) };
+        if self.running {
+            return false;
         }
-        due
+        if let Some(last_start) = self.last_start
+            && now.saturating_duration_since(last_start) < interval
+        {
+            return false;
+        }
+        self.running = true;
+        self.last_start = Some(now);
+        true
     }
 }
 
@@ -58,26 +82,42 @@ impl Health {
         self.status
     }
 
+    /// Returns how often it has gone from down to up.
     pub fn recoveries(&self) -> u64 {
         self.recoveries
     }
 
+    /// Returns whether a client's query has ever needed it.
     pub fn was_needed(&self) -> bool {
         self.last_needed.is_some()
     }
 
+    /// Returns whether a client's query has needed it recently. Only then is it tested.
+    pub fn is_in_use(&self, now: Instant, limits: &Limits) -> bool {
+        let Some(last_needed) = self.last_needed else { return false };
+        now.saturating_duration_since(last_needed) < limits.idle_after
+    }
+
     /// Returns what is known about the upstream, for a query that was `sent` and is unanswered.
     pub fn liveness(&self, sent: Instant) -> Liveness {
-        match self.last_response {
-            Some(response) if response >= sent => Liveness::Responding,
-            _ if self.outage_confirmed => Liveness::Down,
-            _ => Liveness::Unknown,
+        if self.has_responded_since(sent) {
+            Liveness::Responding
+        } else if self.outage_confirmed {
+            Liveness::Down
+        } else {
+            Liveness::Unknown
         }
+    }
+
+    fn has_responded_since(&self, time: Instant) -> bool {
+        self.last_response.is_some_and(|response| response >= time)
     }
 
     /// Records that a query is overdue, which asks for a health check unless the upstream has responded since.
     pub fn record_delay(&mut self, sent: Instant) {
-        self.is_suspected |= self.liveness(sent) != Liveness::Responding;
+        if !self.has_responded_since(sent) {
+            self.is_suspected = true;
+        }
     }
 
     /// Records that a client's query was sent to the upstream, or would have been if it did not loop.
@@ -87,47 +127,69 @@ impl Health {
 
     /// Records a response of any kind. Returns true if it ends an outage that a health check had confirmed.
     pub fn record_response(&mut self, now: Instant) -> bool {
-        (self.last_response, self.is_suspected) = (Some(now), false);
+        self.last_response = Some(now);
+        self.is_suspected = false;
+        // An upstream that loops can respond too, so only a probe ends that status.
         if self.status == Status::Down {
             self.status = Status::Up;
             self.recoveries += 1;
         }
-        std::mem::take(&mut self.outage_confirmed)
+        let ends_outage = self.outage_confirmed;
+        self.outage_confirmed = false;
+        ends_outage
     }
 
     /// Records an unanswered query. If the upstream has responded to others since it was `sent`, only the name is slow.
     pub fn record_silence(&mut self, sent: Instant) {
-        if self.status == Status::Up && self.liveness(sent) != Liveness::Responding {
+        if self.status == Status::Up && !self.has_responded_since(sent) {
             self.status = Status::Down;
         }
     }
 
     /// Returns true if the caller must send a health check and then call [`Self::finish_check`].
     pub fn start_check(&mut self, now: Instant, limits: &Limits) -> bool {
-        (self.status == Status::Down || self.is_suspected)
-            && self.is_in_use(now, limits)
-            && self.check.start_if_due(now, limits.check_interval)
+        // While it answers its queries, those show that it is up.
+        let is_in_doubt = self.status == Status::Down || self.is_suspected;
+        if !is_in_doubt || !self.is_in_use(now, limits) {
+            return false;
+        }
+        self.check.start_if_due(now, limits.check_interval)
     }
 
     /// Returns true if this is the first check of an outage that fails.
     pub fn finish_check(&mut self, responded: bool) -> bool {
-        (self.check.running, self.is_suspected) = (false, false);
-        if let Some(sent) = self.check.last_start.filter(|_| !responded) {
+        self.check.running = false;
+        self.is_suspected = false;
+        if responded {
+            return false;
+        }
+        if let Some(sent) = self.check.last_start {
             self.record_silence(sent);
         }
-        !responded && self.status == Status::Down && !std::mem::replace(&mut self.outage_confirmed, true)
+        // It is not down if it has answered another query during the check, or if it loops.
+        if self.status != Status::Down || self.outage_confirmed {
+            return false;
+        }
+        self.outage_confirmed = true;
+        true
     }
 
     /// Returns a name from `new_name` if the caller must send a probe for it and then call [`Self::finish_probe`].
-    /// An upstream that is down is probed too, because a loop also looks like silence.
     pub fn start_probe(
         &mut self,
         now: Instant,
         limits: &Limits,
         new_name: impl FnOnce() -> Option<Name>,
     ) -> Option<Name> {
-        let interval = if self.status == Status::Up { limits.probe_interval } else { limits.retest_interval };
-        if !self.is_in_use(now, limits) || !self.probe.start_if_due(now, interval) {
+        if !self.is_in_use(now, limits) {
+            return None;
+        }
+        let interval = match self.status {
+            Status::Up => limits.probe_interval,
+            // An upstream that is down is probed too, because a loop also looks like silence.
+            Status::Down | Status::Looping => limits.retest_interval,
+        };
+        if !self.probe.start_if_due(now, interval) {
             return None;
         }
         self.probe_returned = false;
@@ -135,6 +197,7 @@ impl Health {
         self.probe_name.clone()
     }
 
+    /// Returns whether `name` is that of the latest probe.
     pub fn is_probe(&self, name: &Name) -> bool {
         self.probe_name.as_ref() == Some(name)
     }
@@ -142,21 +205,19 @@ impl Health {
     /// Records that the probe came back. Returns true if the loop was not known.
     pub fn record_loop(&mut self) -> bool {
         self.probe_returned = true;
-        std::mem::replace(&mut self.status, Status::Looping) != Status::Looping
+        let is_new = self.status != Status::Looping;
+        self.status = Status::Looping;
+        is_new
     }
 
     /// Returns true if the probe shows that a loop has ended.
     pub fn finish_probe(&mut self, responded: bool) -> bool {
         self.probe.running = false;
-        let ended = self.status == Status::Looping && !self.probe_returned;
-        if ended {
-            self.status = if responded { Status::Up } else { Status::Down };
+        if self.status != Status::Looping || self.probe_returned {
+            return false;
         }
-        ended
-    }
-
-    pub fn is_in_use(&self, now: Instant, limits: &Limits) -> bool {
-        self.last_needed.is_some_and(|needed| now.saturating_duration_since(needed) < limits.idle_after)
+        self.status = if responded { Status::Up } else { Status::Down };
+        true
     }
 }
 

@@ -3,9 +3,10 @@
 use crate::host_resolvers::Policy;
 use std::time::Duration;
 
-/// No query takes longer, whatever the host's options.
+/// No query takes longer, unless a single timeout does.
 const MAX_DEADLINE: Duration = Duration::from_secs(60);
 
+/// The timings and bounds of one forwarder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) struct Limits {
     /// How long the C library waits for one name server: its option `timeout`.
@@ -42,6 +43,7 @@ pub(super) struct Limits {
 impl Default for Limits {
     fn default() -> Self {
         Self {
+            // The first two are the defaults of the C library.
             timeout: Duration::from_secs(5),
             attempts: 2,
             suspicion_delay: Duration::from_millis(300),
@@ -55,7 +57,7 @@ impl Default for Limits {
             questions: 16_384,
             waiting_queries: 32_768,
             cache_entries: 10_000,
-            cache_bytes: 8 << 20,
+            cache_bytes: 8 * 1024 * 1024,
         }
     }
 }
@@ -72,7 +74,10 @@ impl Limits {
 
     /// Returns how long a question to this many upstreams may take in all. The C library has given up by then.
     pub fn deadline(&self, upstreams: usize) -> Duration {
-        let turns = self.attempts.max(u32::try_from(upstreams).unwrap_or(u32::MAX));
-        self.timeout.saturating_mul(turns).min(MAX_DEADLINE.max(self.timeout))
+        // Each attempt, or each upstream if there are more of those, gets a whole timeout.
+        let upstreams = u32::try_from(upstreams).unwrap_or(u32::MAX);
+        let turns = self.attempts.max(upstreams);
+        let longest = MAX_DEADLINE.max(self.timeout);
+        self.timeout.saturating_mul(turns).min(longest)
     }
 }

@@ -2,17 +2,25 @@
 //!
 //! glibc gives each name server its whole timeout, so a private name server wins over a public one however slow it is.
 //! musl gives up after that same time, so a later upstream's answer must be at hand just before it ends.
+//!
+//! All times count from the start of the question.
 
 use super::limits::Limits;
 use std::time::Duration;
 
 /// How long an answer other than NXDOMAIN waits for an earlier upstream that is known to be down.
 const OUTAGE_GRACE: Duration = Duration::from_millis(50);
+/// The share of the timeout after which a later upstream's answer is used, so that musl still gets it.
+const ACCEPT_PERCENT: u32 = 95;
+/// The share of the timeout after which the next upstream is asked at the latest. It leaves that one two fifths.
+const ASK_PERCENT: u32 = 55;
+/// The largest share of the timeout that the failover delay may take.
+const MAX_FAILOVER_PERCENT: u32 = 20;
 
 /// What has become of the question at one upstream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Attempt {
-    /// It was asked at this time, counted from the start, and has not answered.
+    /// It was asked at this time, and has not answered.
     Pending(Duration, Liveness),
     Failed,
     Answered {
@@ -37,40 +45,75 @@ pub(super) enum Next {
     Accept(usize, Duration),
     /// Ask the next upstream.
     Ask(Duration),
+    /// All have been asked, and one may still answer.
     Wait,
+    /// All have failed.
     GiveUp,
 }
 
 /// Returns the next step after `attempts` at the first of `upstreams`.
 pub(super) fn next(attempts: &[Attempt], upstreams: usize, limits: &Limits) -> Next {
-    let answered = attempts.iter().position(|attempt| matches!(attempt, Attempt::Answered { .. }));
-    let mut pending = attempts[..answered.unwrap_or(attempts.len())].iter().filter_map(|attempt| match attempt {
-        Attempt::Pending(asked_at, liveness) => Some((*asked_at, *liveness)),
-        _ => None,
-    });
-    if let Some(index) = answered {
-        let is_nxdomain = attempts[index] == Attempt::Answered { is_nxdomain: true };
-        let last_moment = limits.timeout * 19 / 20;
-        let patience = |(asked_at, liveness)| match liveness {
-            // It may just have returned, and a wrong denial is worse than a late one.
-            Liveness::Down if is_nxdomain => last_moment.min(asked_at + limits.failover_delay),
-            Liveness::Down => last_moment.min(asked_at + OUTAGE_GRACE),
-            _ if is_nxdomain => asked_at + last_moment,
-            _ => last_moment,
+    // The earliest upstream with an answer wins, once those before it have had their time.
+    for (index, attempt) in attempts.iter().enumerate() {
+        if let Attempt::Answered { is_nxdomain } = *attempt {
+            let earlier = &attempts[..index];
+            return Next::Accept(index, accept_time(earlier, is_nxdomain, limits));
+        }
+    }
+    if attempts.len() != upstreams {
+        return Next::Ask(ask_time(attempts, limits));
+    }
+    let is_any_pending = attempts.iter().any(|attempt| matches!(attempt, Attempt::Pending(..)));
+    if is_any_pending { Next::Wait } else { Next::GiveUp }
+}
+
+/// Returns until when an answer waits for the `earlier` upstreams.
+fn accept_time(earlier: &[Attempt], is_nxdomain: bool, limits: &Limits) -> Duration {
+    let last_moment = share_of_timeout(limits, ACCEPT_PERCENT);
+    let mut latest = Duration::ZERO;
+    for attempt in earlier {
+        let Attempt::Pending(asked_at, liveness) = *attempt else { continue };
+        // A wrong denial is worse than a late one, so NXDOMAIN waits longer in both cases.
+        let wait_until = match liveness {
+            Liveness::Down => {
+                // It may just have returned.
+                let grace = if is_nxdomain { limits.failover_delay } else { OUTAGE_GRACE };
+                last_moment.min(asked_at + grace)
+            }
+            Liveness::Responding | Liveness::Unknown => {
+                if is_nxdomain {
+                    // As in glibc, it gets its own timeout, even if that is too late for musl.
+                    asked_at + last_moment
+                } else {
+                    last_moment
+                }
+            }
         };
-        return Next::Accept(index, pending.map(patience).max().unwrap_or_default());
+        latest = latest.max(wait_until);
     }
-    if attempts.len() == upstreams {
-        return if pending.next().is_some() { Next::Wait } else { Next::GiveUp };
+    latest
+}
+
+/// Returns when to ask another upstream, if none of the `attempts` has an answer.
+fn ask_time(attempts: &[Attempt], limits: &Limits) -> Duration {
+    let last_moment = share_of_timeout(limits, ASK_PERCENT);
+    let failover_delay = limits.failover_delay.min(share_of_timeout(limits, MAX_FAILOVER_PERCENT));
+    let mut latest = Duration::ZERO;
+    for attempt in attempts {
+        let Attempt::Pending(asked_at, liveness) = *attempt else { continue };
+        let wait_until = match liveness {
+            Liveness::Down => Duration::ZERO,
+            Liveness::Unknown => last_moment.min(asked_at + failover_delay),
+            // Only the name is slow, so the answer will probably come.
+            Liveness::Responding => last_moment,
+        };
+        latest = latest.max(wait_until);
     }
-    // This leaves the next upstream two fifths of the timeout.
-    let last_moment = limits.timeout * 11 / 20;
-    let patience = |(asked_at, liveness)| match liveness {
-        Liveness::Down => Duration::ZERO,
-        Liveness::Unknown => last_moment.min(asked_at + limits.failover_delay.min(limits.timeout / 5)),
-        Liveness::Responding => last_moment,
-    };
-    Next::Ask(pending.map(patience).max().unwrap_or_default())
+    latest
+}
+
+fn share_of_timeout(limits: &Limits, percent: u32) -> Duration {
+    limits.timeout * percent / 100
 }
 
 #[cfg(test)]

@@ -41,13 +41,20 @@ pub(super) type KeyMap<V> = HashMap<Key, V, BuildHasherDefault<KeyHasher>>;
 impl Key {
     /// Returns the key of `question` about `name` in lower case, so that no client's case reaches the cache.
     pub fn new(question: &Question, name: &Name) -> Self {
+        // Clients choose the names, so a random seed keeps them from choosing ones that collide.
         static SEED: LazyLock<RandomState> = LazyLock::new(RandomState::new);
         let mut name = name.to_lowercase();
         name.set_fqdn(true);
+
+        // The flags are left out. Questions that differ only in those collide, and `eq` tells them apart.
         let mut hasher = SEED.build_hasher();
-        name.iter().for_each(|label| label.hash(&mut hasher));
+        for label in name.iter() {
+            label.hash(&mut hasher);
+        }
         u16::from(question.kind).hash(&mut hasher);
-        Self { hash: hasher.finish(), question: Arc::new(Question { name, ..*question }) }
+
+        let question = Arc::new(Question { name, ..*question });
+        Self { hash: hasher.finish(), question }
     }
 }
 
@@ -74,12 +81,17 @@ impl Hash for Key {
     }
 }
 
+/// Returns the one `u64` that a [`Key`] writes to it.
 #[derive(Default)]
 pub(super) struct KeyHasher(u64);
 
 impl Hasher for KeyHasher {
     fn write(&mut self, bytes: &[u8]) {
-        self.0 = bytes.first_chunk().copied().map_or(0, u64::from_ne_bytes);
+        // `write_u64` passes its value in native byte order.
+        self.0 = match bytes.first_chunk() {
+            Some(&hash) => u64::from_ne_bytes(hash),
+            None => 0,
+        };
     }
 
     fn finish(&self) -> u64 {
@@ -97,8 +109,19 @@ pub struct Resolved {
 }
 
 impl Resolved {
+    /// Returns an answer without records.
     pub(super) fn from_code(code: ResponseCode) -> Self {
         Self { answer: Answer::from_code(code), authentic_data: false }
+    }
+
+    /// Adds the answer about the name at which this one's CNAME chain ends.
+    pub(super) fn append(&mut self, rest: Self) {
+        self.authentic_data = self.authentic_data && rest.authentic_data;
+        // The code is about the last name of a chain (RFC 6604, section 3).
+        self.answer.code = rest.answer.code;
+        self.answer.answers.extend(rest.answer.answers);
+        self.answer.authority.extend(rest.answer.authority);
+        self.answer.additionals.extend(rest.answer.additionals);
     }
 }
 
@@ -147,3 +170,12 @@ impl Segment {
 
 /// The result of asking the upstreams of one zone.
 pub(super) type Outcome = Result<Segment, ForwardError>;
+
+/// Which of a zone's upstreams an [`Outcome`] comes from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Origin {
+    /// The first that was asked, or all of them if it is a failure.
+    Preferred,
+    /// A later one. The first may know better once it answers again.
+    Substitute,
+}

@@ -3,8 +3,8 @@
 use super::{address, cname, key, name, opaque, question, resolved, response, soa};
 use crate::forward::cache::Cache;
 use crate::forward::chain::{MAX_NEGATIVE_TTL_SECONDS, MAX_TTL_SECONDS, extract};
-use crate::forward::question::{Question, Segment};
-use crate::forward::wire::{self, Response};
+use crate::forward::question::{Origin, Question, Segment};
+use crate::forward::wire::{self, Format, Response};
 use hickory_proto::op::ResponseCode::{NXDomain, NoError};
 use hickory_proto::op::{Edns, Message, ResponseCode};
 use hickory_proto::rr::rdata::{NS, SRV};
@@ -37,7 +37,7 @@ fn signature(owner: &str, covered: RecordType) -> Record {
 }
 
 fn empty_response(asked: &Question) -> Message {
-    response(&Message::from_vec(&wire::encode_query(ID, asked, true).unwrap()).unwrap(), NoError, Vec::new())
+    response(&Message::from_vec(&wire::encode_query(ID, asked, Format::Edns).unwrap()).unwrap(), NoError, Vec::new())
 }
 
 #[test]
@@ -65,7 +65,7 @@ fn keeps_and_caches_the_addresses_of_targets_in_the_zone() {
     let segment = extract(&asked, received, &is_in_corp).unwrap();
     assert_eq!(segment.resolved.answer.additionals, [address("a.corp.", 9, 1)]);
     let (mut cache, now) = (Cache::new(10, 1 << 20), Instant::now());
-    cache.insert(&key(&asked), &Ok(segment.clone()), false, now);
+    cache.insert(&key(&asked), &Ok(segment.clone()), Origin::Preferred, now);
     assert_eq!(cache.get(&key(&asked), now), Some(Ok(segment)));
     assert_eq!(cache.get(&key(&asked), now + Duration::from_secs(9)), None);
 }
@@ -244,7 +244,7 @@ proptest! {
             && let Some(segment) = extract(&asked, received, &is_in_corp)
         {
             // Several addresses are served only after their order has been seen a few times.
-            (0..4).for_each(|_| cache.insert(&key(&asked), &Ok(segment.clone()), false, now));
+            (0..4).for_each(|_| cache.insert(&key(&asked), &Ok(segment.clone()), Origin::Preferred, now));
         }
         let cached = cache.get(&key(&asked), now);
         prop_assert_eq!(cache.entry_count(), usize::from(cached.is_some()));

@@ -3,6 +3,7 @@
 use super::{address, cname, key, name, opaque, question, resolved, soa};
 use crate::forward::cache::Cache;
 use crate::forward::chain::extract;
+use crate::forward::question::Origin::{Preferred, Substitute};
 use crate::forward::question::{ForwardError, Outcome, Question, Segment};
 use hickory_proto::op::ResponseCode::{self, NXDomain, NoError, ServFail};
 use hickory_proto::rr::{Name, Record, RecordType};
@@ -15,7 +16,7 @@ fn segment(code: ResponseCode, answers: Vec<Record>) -> Outcome {
 /// Returns the number of seconds for which `outcome` is served.
 fn seconds_cached(outcome: &Outcome) -> u64 {
     let (mut cache, asked, start) = (Cache::new(10, 1 << 20), question("a.corp."), Instant::now());
-    cache.insert(&key(&asked), outcome, false, start);
+    cache.insert(&key(&asked), outcome, Preferred, start);
     (0..4000).find(|age| cache.get(&key(&asked), start + Duration::from_secs(*age)).is_none()).unwrap()
 }
 
@@ -23,7 +24,7 @@ fn seconds_cached(outcome: &Outcome) -> u64 {
 fn insert_sized(cache: &mut Cache, index: usize, size: usize, now: Instant) -> Question {
     let (owner, kind) = (format!("n{index}.corp."), RecordType::from(65_280));
     let asked = Question::plain(name(&owner), kind);
-    cache.insert(&key(&asked), &segment(NoError, vec![opaque(&owner, kind, vec![1; size])]), false, now);
+    cache.insert(&key(&asked), &segment(NoError, vec![opaque(&owner, kind, vec![1; size])]), Preferred, now);
     asked
 }
 
@@ -31,7 +32,7 @@ fn insert_sized(cache: &mut Cache, index: usize, size: usize, now: Instant) -> Q
 fn ttls_decrease_and_the_lowest_ends_the_entry() {
     let outcome = segment(NoError, vec![cname("a.corp.", "b.corp."), address("b.corp.", 10, 1)]);
     let (mut cache, start) = (Cache::new(10, 1 << 20), Instant::now());
-    cache.insert(&key(&question("a.corp.")), &outcome, false, start);
+    cache.insert(&key(&question("a.corp.")), &outcome, Preferred, start);
     let aged = cache.get(&key(&question("a.corp.")), start + Duration::from_secs(4)).unwrap();
     assert_eq!(aged, outcome);
     assert_eq!(aged.unwrap().resolved.answer.answers.iter().map(|record| record.ttl).collect::<Vec<_>>(), [296, 6]);
@@ -66,18 +67,18 @@ fn upstream_failures_are_remembered_for_a_second() {
 #[test]
 fn failures_back_off_until_an_answer_or_a_recovery() {
     let (mut cache, asked, mut now) = (Cache::new(10, 1 << 20), question("a.corp."), Instant::now());
-    let mut seconds_after = |cache: &mut Cache, outcome: &Outcome, is_substitute| {
-        cache.insert(&key(&asked), outcome, is_substitute, now);
+    let mut seconds_after = |cache: &mut Cache, outcome: &Outcome, origin| {
+        cache.insert(&key(&asked), outcome, origin, now);
         let seconds = (0..400).find(|age| cache.get(&key(&asked), now + Duration::from_secs(*age)).is_none()).unwrap();
         now += Duration::from_secs(seconds);
         seconds
     };
     let (failure, answer) = (Err(ForwardError::Unreachable), segment(NoError, vec![address("a.corp.", 300, 1)]));
-    assert_eq!([(); 6].map(|()| seconds_after(&mut cache, &failure, false)), [1, 2, 4, 8, 16, 16]);
+    assert_eq!([(); 6].map(|()| seconds_after(&mut cache, &failure, Preferred)), [1, 2, 4, 8, 16, 16]);
     cache.clear_failures();
-    assert_eq!([(); 2].map(|()| seconds_after(&mut cache, &failure, false)), [1, 2]);
-    assert_eq!([false, true].map(|is_substitute| seconds_after(&mut cache, &answer, is_substitute)), [300, 1]);
-    assert_eq!(seconds_after(&mut cache, &failure, false), 1);
+    assert_eq!([(); 2].map(|()| seconds_after(&mut cache, &failure, Preferred)), [1, 2]);
+    assert_eq!([Preferred, Substitute].map(|origin| seconds_after(&mut cache, &answer, origin)), [300, 1]);
+    assert_eq!(seconds_after(&mut cache, &failure, Preferred), 1);
 }
 
 #[test]
@@ -89,7 +90,7 @@ fn addresses_rotate_only_if_the_upstreams_do() {
             let outcome = cache.get(&key(&asked), now).unwrap_or_else(|| {
                 let hosts = (0..3).map(|host| address("b.corp.", 300, (host + step * misses) % 3));
                 let outcome = segment(NoError, [cname("a.corp.", "b.corp.")].into_iter().chain(hosts).collect());
-                cache.insert(&key(&asked), &outcome, false, now);
+                cache.insert(&key(&asked), &outcome, Preferred, now);
                 misses += 1;
                 outcome
             });
