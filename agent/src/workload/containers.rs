@@ -6,6 +6,7 @@
 //!
 //! Invariant: each container is inspected by a task of its own, and no scan waits for one that hangs.
 
+mod api_version;
 mod client;
 pub(crate) mod link;
 mod responses;
@@ -141,7 +142,7 @@ pub async fn watch_containers(socket: Socket, scan_sender: mpsc::Sender<ScanResu
 pub(super) async fn watch_engine(socket: Socket, link: EngineLink, scan_sender: mpsc::Sender<ScanResult>) {
     let source = socket.source;
     let mut engine = Engine {
-        client: EngineClient(socket.path.clone()),
+        client: EngineClient::new(socket.path.clone()),
         socket,
         tracker: Tracker::default(),
         inspections: JoinSet::new(),
@@ -192,6 +193,8 @@ pub(super) async fn watch_engine(socket: Socket, link: EngineLink, scan_sender: 
 
 /// Scans containers for the lifetime of one event stream. Returns `Ok` if the receiver was dropped.
 async fn run_session(engine: &mut Engine, scan_sender: &mpsc::Sender<ScanResult>) -> Result<(), EngineError> {
+    // An upgrade or downgrade of the engine ends the event stream, so the version holds for one session.
+    engine.client = EngineClient::negotiate(engine.socket.path.clone()).await?;
     let (event_sender, mut events) = mpsc::channel(1);
     let mut listener = JoinSet::new();
     listener.spawn(engine.client.clone().forward_events(event_sender));

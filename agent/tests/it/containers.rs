@@ -2,8 +2,9 @@
 
 use axum::Router;
 use axum::body::Body;
-use axum::extract::{Path, RawQuery, State};
+use axum::extract::{Path, RawQuery, Request, State};
 use axum::http::StatusCode;
+use axum::middleware::{Next, from_fn_with_state};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use fairlead_agent::workload::ScanResult;
@@ -16,6 +17,7 @@ use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
+use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -38,6 +40,56 @@ struct EngineState {
     /// The response to `/info`.
     info: Value,
     events: broadcast::Sender<String>,
+    api: Mutex<Api>,
+    /// The paths of the requests that passed the version check.
+    accepted: Mutex<Vec<String>>,
+}
+
+/// The API versions of an engine, and what a proxy in front of it lets through.
+#[derive(Clone)]
+struct Api {
+    /// The minor versions that the engine accepts.
+    versions: RangeInclusive<u32>,
+    proxy: Proxy,
+    accepts_unversioned: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Proxy {
+    None,
+    DeniesPing,
+    RemovesHeader,
+    DeniesVersionedPaths,
+}
+
+impl Api {
+    /// An engine without a proxy that requires a version.
+    fn new(versions: RangeInclusive<u32>) -> Self {
+        Self { versions, proxy: Proxy::None, accepts_unversioned: false }
+    }
+}
+
+async fn ping(State(engine): State<Engine>) -> Response {
+    let api = engine.api.lock().unwrap().clone();
+    match api.proxy {
+        Proxy::DeniesPing => StatusCode::FORBIDDEN.into_response(),
+        Proxy::RemovesHeader => "OK".into_response(),
+        _ => ([("Api-Version", format!("1.{}", api.versions.end()))], "OK").into_response(),
+    }
+}
+
+async fn check_version(State(engine): State<Engine>, request: Request, next: Next) -> Response {
+    let api = engine.api.lock().unwrap().clone();
+    let path = request.uri().path().to_owned();
+    let minor = path.strip_prefix("/v1.").map(|rest| rest.split_once('/').unwrap().0.parse::<u32>().unwrap());
+    if minor.is_some() && api.proxy == Proxy::DeniesVersionedPaths {
+        return StatusCode::FORBIDDEN.into_response();
+    }
+    if !minor.map_or(api.accepts_unversioned, |minor| api.versions.contains(&minor)) {
+        return (StatusCode::BAD_REQUEST, json!({"message": "unsupported version"}).to_string()).into_response();
+    }
+    engine.accepted.lock().unwrap().push(path);
+    next.run(request).await
 }
 
 type Engine = Arc<EngineState>;
@@ -55,7 +107,8 @@ async fn list_containers(State(engine): State<Engine>, RawQuery(query): RawQuery
     Value::from(summaries).to_string().into_response()
 }
 
-async fn inspect_container(State(engine): State<Engine>, Path(id): Path<String>) -> Response {
+async fn inspect_container(State(engine): State<Engine>, Path(mut parameters): Path<Vec<String>>) -> Response {
+    let id = parameters.pop().unwrap();
     let is_sick = *engine.is_sick.lock().unwrap();
     if is_sick && id.starts_with("hung") {
         return std::future::pending().await;
@@ -83,16 +136,23 @@ fn mock_engine(info: Value) -> Engine {
         is_hung: Mutex::default(),
         info,
         events: broadcast::channel(16).0,
+        api: Mutex::new(Api::new(24..=41)),
+        accepted: Mutex::default(),
     })
 }
 
 /// Serves the engine's API on `socket` until the returned [`JoinSet`] is dropped.
 fn serve(engine: &Engine, socket: &PathBuf) -> JoinSet<()> {
-    let router = Router::new()
+    let routes = Router::new()
         .route("/containers/json", get(list_containers))
         .route("/containers/{id}/json", get(inspect_container))
         .route("/info", get(|State(engine): State<Engine>| async move { engine.info.to_string() }))
-        .route("/events", get(stream_events))
+        .route("/events", get(stream_events));
+    let router = Router::new()
+        .nest("/{version}", routes.clone())
+        .merge(routes)
+        .route_layer(from_fn_with_state(engine.clone(), check_version))
+        .route("/_ping", get(ping))
         .with_state(engine.clone());
     let listener = UnixListener::bind(socket).unwrap();
     let mut tasks = JoinSet::new();
@@ -355,4 +415,58 @@ async fn engine_that_hangs_is_reported_and_keeps_its_workloads() {
         readings.wait_for("the problem", |found| Some(found.unwrap()).filter(|found| !found.problems.is_empty()));
     let found = found.await;
     assert!(found.workloads.len() == 1 && found.problems[0].1.contains("no response"), "{found:?}");
+}
+
+/// Waits until the engine has accepted every kind of request with `prefix`, and asserts that it accepted no other.
+async fn expect_requests(engine: &Engine, readings: &mut ReadingStream, prefix: &str) {
+    let paths = ["/containers/json", "/containers/web/json", "/info", "/events"];
+    let expected = BTreeSet::from(paths.map(|path| format!("{prefix}{path}")));
+    let accepted = || engine.accepted.lock().unwrap().iter().cloned().collect::<BTreeSet<_>>();
+    readings.wait_for(&format!("requests for {prefix}/"), |_| accepted().is_superset(&expected).then_some(())).await;
+    assert_eq!(accepted(), expected);
+}
+
+fn engine_with_workload(api: Api) -> Engine {
+    let engine = mock_engine(json!({}));
+    *engine.api.lock().unwrap() = api;
+    *engine.containers.lock().unwrap() = vec![container("web", &json!({"fairlead.io/name": "web"}), "running", "t1")];
+    engine
+}
+
+#[tokio::test]
+async fn negotiates_an_api_version_that_engine_and_proxy_accept() {
+    let behind = |proxy, versions| Api { proxy, ..Api::new(versions) };
+    let lenient = |api| Api { accepts_unversioned: true, ..api };
+    let cases = [
+        (Api::new(12..=41), "/v1.41"),
+        (Api::new(44..=52), "/v1.52"),
+        (Api::new(44..=60), "/v1.52"),
+        (Api::new(55..=60), "/v1.60"),
+        (behind(Proxy::DeniesPing, 44..=52), "/v1.52"),
+        (behind(Proxy::RemovesHeader, 44..=60), "/v1.52"),
+        (lenient(behind(Proxy::DeniesPing, 12..=41)), ""),
+        (lenient(behind(Proxy::DeniesVersionedPaths, 44..=52)), ""),
+    ];
+    let checks = cases.map(async |(api, prefix)| {
+        let dir = tempfile::tempdir().unwrap();
+        let engine = engine_with_workload(api);
+        let (mut readings, _tasks) = follow_engine(&engine, &dir);
+        readings.wait_for("the workload", |found| found.unwrap().workloads.pop()).await;
+        expect_requests(&engine, &mut readings, prefix).await;
+    });
+    futures::future::join_all(checks).await;
+}
+
+#[tokio::test]
+async fn negotiates_again_after_an_upgrade_or_downgrade() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = engine_with_workload(Api::new(12..=41));
+    let (mut readings, _tasks) = follow_engine(&engine, &dir);
+    expect_requests(&engine, &mut readings, "/v1.41").await;
+    // The event stream stays open, as a proxy may keep it, so only the refused requests reveal the change.
+    for (versions, prefix) in [(44..=52, "/v1.52"), (24..=43, "/v1.43")] {
+        *engine.api.lock().unwrap() = Api::new(versions);
+        engine.accepted.lock().unwrap().clear();
+        expect_requests(&engine, &mut readings, prefix).await;
+    }
 }

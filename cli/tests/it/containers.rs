@@ -29,9 +29,10 @@ fn serve_engine(socket: &Path, started: PathBuf) -> Runtime {
         std::future::ready(Json(json!({"State": state, "NetworkSettings": {"Ports": ports}})))
     };
     let router = Router::new()
-        .route("/containers/json", get(move || std::future::ready(Json(list.clone()))))
-        .route("/containers/c1/json", get(inspect))
-        .route("/events", get(std::future::pending::<()>));
+        .route("/_ping", get(async || ([("Api-Version", "1.41")], "OK")))
+        .route("/v1.41/containers/json", get(move || std::future::ready(Json(list.clone()))))
+        .route("/v1.41/containers/c1/json", get(inspect))
+        .route("/v1.41/events", get(std::future::pending::<()>));
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
     let listener = runtime.block_on(async { tokio::net::UnixListener::bind(socket).unwrap() });
     runtime.spawn(async move { axum::serve(listener, router).await });

@@ -3,6 +3,7 @@
 //! They are made directly, because generated clients accept only Docker's container states and Podman has more
 //! (`stopping`).
 
+use super::api_version::ApiVersion;
 use super::responses::ContainerSummary;
 use bytes::Bytes;
 use http::{Request, Response, header};
@@ -48,23 +49,83 @@ pub(super) enum EngineError {
 
 /// A client for the API at a Unix socket.
 #[derive(Clone)]
-pub(super) struct EngineClient(pub PathBuf);
+pub(super) struct EngineClient {
+    socket: PathBuf,
+    /// The version that requests name. Without one, the engine uses its newest, which Docker has deprecated.
+    version: Option<ApiVersion>,
+}
 
 impl EngineClient {
+    /// Creates a client that names no API version. See [`Self::negotiate`].
+    pub fn new(socket: PathBuf) -> Self {
+        Self { socket, version: None }
+    }
+
+    /// Returns a client that uses the best API version that the engine at `socket` accepts.
+    pub async fn negotiate(socket: PathBuf) -> Result<Self, EngineError> {
+        let unversioned = Self::new(socket);
+        let announced = unversioned.announced_version().await?;
+        for version in ApiVersion::candidates(announced) {
+            let client = Self { version: Some(version), ..unversioned.clone() };
+            if client.is_version_accepted().await? {
+                tracing::debug!(socket = client.name(), %version, "negotiated the container engine's API version");
+                return Ok(client);
+            }
+        }
+        // A proxy hides the version of an old engine, or allows only paths without a version.
+        tracing::debug!(socket = unversioned.name(), "using the container engine's API without a version");
+        Ok(unversioned)
+    }
+
+    /// Returns the engine's newest API version, or `None` if a proxy denies `/_ping` or removes the header.
+    async fn announced_version(&self) -> Result<Option<ApiVersion>, EngineError> {
+        let response = match self.get_head("/_ping").await {
+            Ok(response) => response,
+            // A proxy may deny a request by closing the connection. A broken engine fails the next request too.
+            Err(EngineError::Http(..)) => return Ok(None),
+            Err(error) => return Err(error),
+        };
+        // The status does not matter, because an unhealthy engine sends the header too.
+        let header = response.headers().get("api-version").and_then(|value| value.to_str().ok());
+        Ok(header.and_then(ApiVersion::parse))
+    }
+
+    /// Tries this client's version, because `/_ping` tells neither the engine's oldest version nor what a proxy allows.
+    /// It asks for the container list, which every usable proxy must pass.
+    async fn is_version_accepted(&self) -> Result<bool, EngineError> {
+        let response = self.get_head("/containers/json?all=1&limit=1").await?;
+        Ok(!response.status().is_client_error())
+    }
+
     pub fn name(&self) -> String {
-        self.0.display().to_string()
+        self.socket.display().to_string()
+    }
+
+    /// Sends a GET request, and returns the status and headers of its response.
+    async fn get_head(&self, path: &str) -> Result<Response<()>, EngineError> {
+        let Ok(result) = tokio::time::timeout(REQUEST_TIMEOUT, self.get(path)).await else {
+            return Err(EngineError::Timeout(self.name(), REQUEST_TIMEOUT.as_secs()));
+        };
+        let (response, _connection) = result?;
+        Ok(response.map(drop))
     }
 
     /// Sends a GET request. The connection stays open until the returned [`JoinSet`] is dropped.
     async fn get(&self, path: &str) -> Result<(Response<Incoming>, JoinSet<()>), EngineError> {
-        let stream = UnixStream::connect(&self.0).await.map_err(|error| EngineError::Socket(self.name(), error))?;
+        let stream =
+            UnixStream::connect(&self.socket).await.map_err(|error| EngineError::Socket(self.name(), error))?;
         let http = |error| EngineError::Http(self.name(), error);
         let (mut sender, connection) =
             hyper::client::conn::http1::handshake(TokioIo::new(stream)).await.map_err(http)?;
         let mut connections = JoinSet::new();
         connections.spawn(async move {
+            // An error of the connection also fails the request or its body.
             let _ = connection.await;
         });
+        let path = match self.version {
+            Some(version) => format!("/v{version}{path}"),
+            None => path.to_owned(),
+        };
         let request = Request::get(path).header(header::HOST, "localhost").body(Empty::<Bytes>::new());
         let request = request.map_err(|error| EngineError::InvalidMessage(self.name(), error.to_string()))?;
         Ok((sender.send_request(request).await.map_err(http)?, connections))
