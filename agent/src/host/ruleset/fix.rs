@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 
 use super::model::{Base, Family, Origin, Stage, TRANSLATED_MARK, Table};
 use super::walk::Outcome;
-use super::{Blocker, Packet};
+use super::{Packet, PortOpening};
 
 /// Maximum number of characters of a foreign name in a description.
 const MAX_SHOWN: usize = 64;
@@ -24,6 +24,21 @@ pub struct Blocked<'a> {
     pub packet: &'a Packet,
 }
 
+/// A way to let a packet through one base chain.
+pub struct Fix {
+    /// A shell command line.
+    pub command: String,
+    /// Set if all that `command` does is open the packet's port.
+    pub opening: Option<PortOpening>,
+}
+
+impl Fix {
+    /// A fix that does something other than open a port.
+    fn other(command: String) -> Self {
+        Self { command, opening: None }
+    }
+}
+
 /// One match of an accept rule, in each syntax.
 struct Selector {
     iptables: String,
@@ -32,15 +47,19 @@ struct Selector {
 }
 
 impl Blocked<'_> {
-    pub fn blocker(&self) -> Blocker {
-        let fix = self.ufw().or_else(|| self.firewalld()).unwrap_or_else(|| match &self.table.origin {
+    /// Prefers the command of a firewall manager, which would remove a rule that was added behind its back.
+    pub fn fix(&self) -> Fix {
+        if let Some(fix) = self.ufw().or_else(|| self.firewalld()) {
+            return fix;
+        }
+        Fix::other(match &self.table.origin {
             Origin::Iptables { program, .. } => self.iptables(program),
             Origin::Nftables => self.nftables(),
-        });
-        Blocker { rule: self.description(), fix }
+        })
     }
 
-    fn description(&self) -> String {
+    /// Names the rule or policy that drops the packet.
+    pub fn description(&self) -> String {
         let name = display_name(&self.table.name);
         let (table, drop) = match &self.table.origin {
             Origin::Iptables { program, .. } => (format!("{} table {name}", display_name(program)), "DROP"),
@@ -60,7 +79,7 @@ impl Blocked<'_> {
     }
 
     /// A ufw command, if the packet reaches ufw's user rules.
-    fn ufw(&self) -> Option<String> {
+    fn ufw(&self) -> Option<Fix> {
         let is_user_chain = |chain: &str| chain.starts_with("ufw-user-") || chain.starts_with("ufw6-user-");
         let (protocol, address, port) = (self.packet.protocol, self.packet.destination.ip(), self.port());
         if !self.outcome.visited.iter().any(|chain| is_user_chain(chain)) || !matches!(protocol, "tcp" | "udp") {
@@ -72,23 +91,24 @@ impl Blocked<'_> {
             Stage::Forward => ("ufw route", format!("allow {to}")),
             Stage::Output => ("ufw", format!("allow out {to}")),
             _ if denied => ("ufw", format!("allow {to}")),
-            _ => ("ufw", format!("allow {port}/{protocol}")),
+            _ => return Some(Fix { command: format!("ufw allow {port}/{protocol}"), opening: Some(PortOpening::Ufw) }),
         };
         // `prepend` does nothing if a deny rule has exactly the same matches. The plain form replaces such a rule.
-        Some(if denied { format!("{ufw} prepend {rule} && {ufw} {rule}") } else { format!("{ufw} {rule}") })
+        let command = if denied { format!("{ufw} prepend {rule} && {ufw} {rule}") } else { format!("{ufw} {rule}") };
+        Some(Fix::other(command))
     }
 
     /// A firewalld command, if the packet reaches firewalld's zones or policies.
-    fn firewalld(&self) -> Option<String> {
+    fn firewalld(&self) -> Option<Fix> {
         if self.table.name == "firewalld_policy_drop" {
             // This table exists in panic mode, with the raw chains, and during a reload.
             let option = if self.chain.starts_with("raw_") { "--panic-off" } else { "--reload" };
-            return Some(format!("firewall-cmd {option}"));
+            return Some(Fix::other(format!("firewall-cmd {option}")));
         }
         let has_direct_chain = self.table.chains.contains_key(&format!("{}_direct", self.chain));
         if has_direct_chain && self.table.name != "filter" && self.outcome.last_drop.is_none() {
             // The iptables backend sets a DROP policy outside the filter table only in panic mode.
-            return Some("firewall-cmd --panic-off".to_owned());
+            return Some(Fix::other("firewall-cmd --panic-off".to_owned()));
         }
         let managed = match self.table.origin {
             Origin::Nftables => self.table.name == "firewalld" && self.chain.starts_with("filter_"),
@@ -102,13 +122,15 @@ impl Blocked<'_> {
         let culprit = self.culprit_chain();
         let explicit = ["_pre", "_deny"].iter().any(|suffix| culprit.ends_with(suffix))
             || (self.base.stage == Stage::Input && culprit.contains("_policy_"));
-        let command = match self.firewalld_zone() {
-            Some(zone) if self.base.stage == Stage::Input && !explicit => {
-                format!("firewall-cmd --permanent --zone={zone} --add-port={port}/{protocol}")
-            }
-            _ => self.firewalld_policy(),
+        let mut fix = match self.firewalld_zone() {
+            Some(zone) if self.base.stage == Stage::Input && !explicit => Fix {
+                command: format!("firewall-cmd --permanent --zone={zone} --add-port={port}/{protocol}"),
+                opening: Some(PortOpening::Firewalld { zone: zone.to_owned() }),
+            },
+            _ => Fix::other(self.firewalld_policy()),
         };
-        Some(format!("{command} && firewall-cmd --reload"))
+        fix.command.push_str(" && firewall-cmd --reload");
+        Some(fix)
     }
 
     /// The zone of an incoming packet.

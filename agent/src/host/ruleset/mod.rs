@@ -21,7 +21,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use self::facts::Facts;
-use self::fix::Blocked;
+use self::fix::{Blocked, Fix};
 use self::model::{Base, Family, Origin, Stage, Table};
 use self::walk::{Outcome, Walk};
 
@@ -72,6 +72,25 @@ pub struct Blocker {
     pub rule: String,
     /// A shell command line that lets the packet through everything that `rule` names.
     pub fix: String,
+}
+
+/// Where a port can be opened with a plain rule that allows it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum PortOpening {
+    /// In ufw.
+    Ufw,
+    /// In firewalld.
+    Firewalld {
+        /// The zone of the interface that the packet arrives on.
+        zone: String,
+    },
+}
+
+/// One base chain's part of a [`Blocker`].
+struct Culprit {
+    rule: String,
+    fix: Fix,
 }
 
 /// The foreign firewall rules of a host.
@@ -137,32 +156,58 @@ impl Ruleset {
     /// Chains after a foreign DNAT rule that may apply are not considered, because they would see another packet.
     #[must_use]
     pub fn blocker(&self, hook: Hook, packet: &Packet) -> Option<Blocker> {
+        let mut rules = Vec::new();
+        let mut commands = Vec::new();
+        for Culprit { rule, fix } in self.culprits(hook, packet) {
+            rules.push(rule);
+            if !commands.contains(&fix.command) {
+                commands.push(fix.command);
+            }
+        }
+        if rules.is_empty() {
+            return None;
+        }
+        Some(Blocker { rule: rules.join(" and "), fix: commands.join(" && ") })
+    }
+
+    /// Returns where to open the port of an incoming `packet`, if that is the whole [`Blocker::fix`].
+    ///
+    /// Returns `None` if the packet is not blocked, a rule denies it explicitly, or several firewalls stop it.
+    #[must_use]
+    pub fn port_opening(&self, packet: &Packet) -> Option<PortOpening> {
+        let culprits = self.culprits(Hook::Input, packet);
+        let opening = &culprits.first()?.fix.opening;
+        if culprits.iter().any(|culprit| culprit.fix.opening != *opening) {
+            return None;
+        }
+        opening.clone()
+    }
+
+    /// Returns the first [`MAX_CULPRITS`] base chains that certainly stop `packet` at `hook`.
+    fn culprits(&self, hook: Hook, packet: &Packet) -> Vec<Culprit> {
         let stages: &[Stage] = match hook {
             Hook::Input => &[Stage::Prerouting, Stage::Input],
             Hook::Forward => &[Stage::Prerouting, Stage::Forward],
             Hook::Output => &[Stage::Output],
         };
         let (mut budget, mut maybe_untracked) = (MAX_STEPS, false);
-        let (mut rules, mut fixes) = (Vec::new(), Vec::new());
+        let mut culprits = Vec::new();
         for entry @ Entry { table, chain, base } in self.base_chains(stages, packet) {
             // A connection is translated only once, and NAT chains on the input hook only change the source.
             if base.nat && (packet.translated || base.stage == Stage::Input) {
                 continue;
             }
             let outcome = self.walk(entry, Facts { packet, base, maybe_untracked, from_host: false }, &mut budget);
-            if !outcome.rewrites.is_empty() || rules.len() == MAX_CULPRITS {
+            if !outcome.rewrites.is_empty() || culprits.len() == MAX_CULPRITS {
                 break;
             }
             maybe_untracked |= outcome.may_untrack;
             if outcome.is_blocked() && !base.nat {
-                let Blocker { rule, fix } = Blocked { table, chain, base, outcome: &outcome, packet }.blocker();
-                rules.push(rule);
-                if !fixes.contains(&fix) {
-                    fixes.push(fix);
-                }
+                let blocked = Blocked { table, chain, base, outcome: &outcome, packet };
+                culprits.push(Culprit { rule: blocked.description(), fix: blocked.fix() });
             }
         }
-        (!rules.is_empty()).then(|| Blocker { rule: rules.join(" and "), fix: fixes.join(" && ") })
+        culprits
     }
 
     /// Returns the certain target of a DNAT for a new connection that the host itself opens to `packet.destination`.

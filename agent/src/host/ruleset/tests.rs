@@ -6,7 +6,7 @@ use proptest::sample::{Index, select};
 use proptest::test_runner::RngSeed;
 use serde_json::{Value, json};
 
-use super::{Hook, MAX_DUMP, Packet, Ruleset};
+use super::{Hook, MAX_DUMP, Packet, PortOpening, Ruleset};
 
 const UFW: &str = include_str!("fixtures/ufw.iptables");
 const DOCKER: &str = include_str!("fixtures/docker.iptables");
@@ -116,6 +116,22 @@ fn firewalld_is_fixed_in_the_zone_of_the_interface() {
         assert_eq!(fix(&firewalld, Hook::Input, &web()), expected);
         assert!(!blocks(&firewalld, &incoming("10.0.0.11:22")));
         assert!(!blocks(&firewalld, &Packet { translated: true, ..web() }));
+    }
+}
+
+#[test]
+fn a_port_opening_is_offered_only_if_it_is_the_whole_fix() {
+    assert_eq!(iptables(UFW).port_opening(&web()), Some(PortOpening::Ufw));
+    for firewalld in [nftables(FIREWALLD), iptables(include_str!("fixtures/firewalld.iptables"))] {
+        assert_eq!(firewalld.port_opening(&web()), Some(PortOpening::Firewalld { zone: "work".into() }));
+        assert_eq!(firewalld.port_opening(&incoming("10.0.0.11:22")), None, "the port is open");
+    }
+    let denied = iptables(&UFW.replace("COMMIT", "-A ufw-user-input -p tcp -m tcp --dport 8080 -j DROP\nCOMMIT"));
+    let mut both = iptables(UFW);
+    both.add_nftables(FIREWALLD).unwrap();
+    for ruleset in [denied, both, iptables(&filter("DROP", ""))] {
+        assert!(blocks(&ruleset, &web()));
+        assert_eq!(ruleset.port_opening(&web()), None);
     }
 }
 

@@ -4,7 +4,7 @@ use super::addresses::HostAddress;
 use super::layout::{DNS_PORT, GRPC_PORT, HTTPS_PORT, PEER_PORT};
 use crate::client::diagnosis::findings::Finding;
 use crate::system::command;
-use fairlead_agent::host::ruleset::{Blocker, Hook, Packet, Ruleset};
+use fairlead_agent::host::ruleset::{Blocker, Hook, Packet, PortOpening, Ruleset};
 use serde::{Deserialize, Serialize};
 use std::net::SocketAddr;
 
@@ -19,13 +19,13 @@ pub struct Opening {
 
 impl Opening {
     /// Returns `None` unless allowing the port is enough. A rule that denies it explicitly is the administrator's to change.
-    fn for_blocker(blocker: &Blocker, port: String) -> Option<Self> {
-        if blocker.fix == format!("ufw allow {port}") {
-            return Some(Self { port, zone: None });
+    fn for_packet(rules: &Ruleset, packet: &Packet) -> Option<Self> {
+        let port = format!("{}/{}", packet.destination.port(), packet.protocol);
+        match rules.port_opening(packet)? {
+            PortOpening::Ufw => Some(Self { port, zone: None }),
+            PortOpening::Firewalld { zone } => Some(Self { port, zone: Some(zone) }),
+            _ => None,
         }
-        let zone = blocker.fix.strip_prefix("firewall-cmd --permanent --zone=")?;
-        let zone = zone.strip_suffix(&format!(" --add-port={port} && firewall-cmd --reload"))?;
-        Some(Self { zone: Some(zone.to_owned()), port })
     }
 
     pub fn open(&self) -> anyhow::Result<()> {
@@ -49,7 +49,12 @@ impl Opening {
 
 /// Returns the rule that stops new connections from every other host to a local port.
 pub fn find_blocker(rules: &Ruleset, address: &HostAddress, port: u16, protocol: &'static str) -> Option<Blocker> {
-    let packet = Packet {
+    rules.blocker(Hook::Input, &new_connection(address, port, protocol))
+}
+
+/// Returns the first packet of a connection from an unknown host to a local port.
+fn new_connection(address: &HostAddress, port: u16, protocol: &'static str) -> Packet {
+    Packet {
         protocol,
         source: None,
         destination: SocketAddr::new(address.ip, port),
@@ -58,8 +63,7 @@ pub fn find_blocker(rules: &Ruleset, address: &HostAddress, port: u16, protocol:
         out_interface: None,
         established: false,
         translated: false,
-    };
-    rules.blocker(Hook::Input, &packet)
+    }
 }
 
 /// Returns the rules to add for a server's blocked ports if `may_open`, and a finding for each port that stays blocked.
@@ -78,9 +82,10 @@ pub fn examine(address: &HostAddress, dns_port: u16, may_open: bool) -> (Vec<Ope
     }
     let (mut openings, mut findings) = (Vec::new(), Vec::new());
     for (port, protocol, clients) in ports {
-        let Some(blocker) = find_blocker(&rules, address, port, protocol) else { continue };
+        let packet = new_connection(address, port, protocol);
+        let Some(blocker) = rules.blocker(Hook::Input, &packet) else { continue };
         let text = format!("the firewall closes port {port}/{protocol} to {clients}: {}", blocker.rule);
-        let hint = match Opening::for_blocker(&blocker, format!("{port}/{protocol}")) {
+        let hint = match Opening::for_packet(&rules, &packet) {
             Some(opening) if may_open => {
                 openings.push(opening);
                 continue;
