@@ -6,8 +6,10 @@ use crate::probe::exec::ExecRunner;
 use crate::probe::http::HttpGet;
 use crate::workload::local::LocalWorkload;
 use crate::workload::spec::extension::Exchange;
-use fairlead_proto::error_chain::root_cause;
+use fairlead_proto::error_chain::{chain, root_cause};
 use fairlead_proto::v1::{Container, IntOrString, Probe, int_or_string};
+use std::error::Error;
+use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
 use tokio::net::TcpStream;
@@ -16,8 +18,33 @@ use tonic_health::pb::HealthCheckRequest;
 use tonic_health::pb::health_check_response::ServingStatus;
 use tonic_health::pb::health_client::HealthClient;
 
-/// The result of one probe. The error is a one-line message.
-pub type ProbeResult = Result<(), String>;
+/// The result of one probe.
+pub type ProbeResult = Result<(), ProbeFailure>;
+
+/// Why a probe failed.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ProbeFailure {
+    /// One line for the pod's status.
+    pub message: String,
+    /// Whether the connection was refused, which means that nothing listens on the port.
+    pub is_refused: bool,
+}
+
+impl ProbeFailure {
+    /// Describes a connection attempt that failed with `error`.
+    fn of_connection(message: String, error: &(dyn Error + 'static)) -> Self {
+        let mut io_errors = chain(error).filter_map(|cause| cause.downcast_ref::<io::Error>());
+        let is_refused = io_errors.any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused);
+        Self { message, is_refused }
+    }
+}
+
+/// Any failure other than that of a connection attempt.
+impl From<String> for ProbeFailure {
+    fn from(message: String) -> Self {
+        Self { message, is_refused: false }
+    }
+}
 
 /// The `User-Agent` of HTTP and gRPC probes. Applications recognize probes by its prefix.
 pub const USER_AGENT: &str = concat!("kube-probe/fairlead-", env!("CARGO_PKG_VERSION"));
@@ -82,17 +109,17 @@ impl Check {
         let timed_out = |_| format!("timed out after {} s", timeout.as_secs());
         match self {
             // systemd enforces the timeout of an exec probe and reports how the command ended.
-            Self::Exec { user, command } => runner.run(user, command, timeout).await,
+            Self::Exec { user, command } => runner.run(user, command, timeout).await.map_err(ProbeFailure::from),
             Self::Http(get) => timeout_at(deadline, get.run()).await.map_err(timed_out)?,
             Self::Tcp { host, port } => timeout_at(deadline, connect(host, *port)).await.map_err(timed_out)?.map(drop),
             Self::Exchange { host, port, exchange } => {
                 let stream = timeout_at(deadline, connect(host, *port)).await.map_err(timed_out)??;
-                exchange::run(stream, exchange, deadline).await
+                exchange::run(stream, exchange, deadline).await.map_err(ProbeFailure::from)
             }
             Self::Grpc { address, port, service } => {
                 timeout_at(deadline, check_grpc_health(*address, *port, service)).await.map_err(timed_out)?
             }
-            Self::Never(reason) => Err(reason.clone()),
+            Self::Never(reason) => Err(reason.clone().into()),
         }
     }
 }
@@ -166,8 +193,11 @@ fn authority(host: &str, port: u16) -> String {
 }
 
 /// Opens a TCP connection to an address or a name.
-pub async fn connect(host: &str, port: u16) -> Result<TcpStream, String> {
-    TcpStream::connect((host, port)).await.map_err(|error| format!("dial tcp {}: {error}", authority(host, port)))
+pub async fn connect(host: &str, port: u16) -> Result<TcpStream, ProbeFailure> {
+    TcpStream::connect((host, port)).await.map_err(|error| {
+        let message = format!("dial tcp {}: {error}", authority(host, port));
+        ProbeFailure::of_connection(message, &error)
+    })
 }
 
 async fn check_grpc_health(address: IpAddr, port: u16, service: &str) -> ProbeResult {
@@ -175,10 +205,10 @@ async fn check_grpc_health(address: IpAddr, port: u16, service: &str) -> ProbeRe
     let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{authority}"))
         .and_then(|endpoint| endpoint.user_agent(USER_AGENT))
         .map_err(|error| error.to_string())?;
-    let channel = endpoint
-        .connect()
-        .await
-        .map_err(|error| format!("failed to connect service {authority:?}: {}", root_cause(&error)))?;
+    let channel = endpoint.connect().await.map_err(|error| {
+        let message = format!("failed to connect service {authority:?}: {}", root_cause(&error));
+        ProbeFailure::of_connection(message, &error)
+    })?;
     let request = HealthCheckRequest { service: service.to_owned() };
     let response = HealthClient::new(channel).check(request).await.map_err(|status| match status.code() {
         tonic::Code::Unimplemented => {
@@ -188,7 +218,7 @@ async fn check_grpc_health(address: IpAddr, port: u16, service: &str) -> ProbeRe
     })?;
     match response.into_inner().status() {
         ServingStatus::Serving => Ok(()),
-        other => Err(format!("service unhealthy (responded with {:?})", other.as_str_name())),
+        other => Err(format!("service unhealthy (responded with {:?})", other.as_str_name()).into()),
     }
 }
 
@@ -289,7 +319,7 @@ mod tests {
         let outcome = readiness_check(&container(http_probe("/", port_number(port))), LOOPBACK, None)
             .run(&runner(), SECOND)
             .await;
-        assert_eq!(outcome.unwrap_err(), "HTTP probe failed with statuscode: 503");
+        assert_eq!(outcome.unwrap_err(), ProbeFailure::from("HTTP probe failed with statuscode: 503".to_owned()));
         let closed = { TcpListener::bind("127.0.0.1:0").await.unwrap().local_addr().unwrap().port() };
         for probe in [
             http_probe("/", port_number(closed)),
@@ -300,7 +330,7 @@ mod tests {
             Probe { grpc: Some(GrpcAction { port: closed.into(), service: None }), ..Probe::default() },
         ] {
             let error = readiness_check(&container(probe), LOOPBACK, None).run(&runner(), SECOND).await.unwrap_err();
-            assert!(error.contains("refused"), "{error}");
+            assert!(error.is_refused && error.message.contains("refused"), "{error:?}");
         }
         let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let port = silent.local_addr().unwrap().port();
@@ -308,7 +338,7 @@ mod tests {
             .run(&runner(), Duration::from_millis(20))
             .await
             .unwrap_err();
-        assert!(error.contains("timed out after"), "{error}");
+        assert!(!error.is_refused && error.message.contains("timed out after"), "{error:?}");
         let open = Probe {
             tcp_socket: Some(TcpSocketAction { port: port_number(port), ..TcpSocketAction::default() }),
             ..Probe::default()
@@ -335,7 +365,7 @@ mod tests {
         };
         assert_eq!(run_probe("up").await, Ok(()));
         assert_eq!(run_probe("").await, Ok(()));
-        assert!(run_probe("down").await.unwrap_err().contains("NOT_SERVING"));
+        assert!(run_probe("down").await.unwrap_err().message.contains("NOT_SERVING"));
         assert!(run_probe("unknown").await.is_err());
     }
 
@@ -384,7 +414,7 @@ mod tests {
             (Probe::default(), LOOPBACK, "no handler"),
         ] {
             let error = readiness_check(&container(probe), address, None).run(&runner(), SECOND).await.unwrap_err();
-            assert!(error.contains(expected) && error.lines().count() == 1, "{error}");
+            assert!(error.message.contains(expected) && error.message.lines().count() == 1, "{error:?}");
         }
     }
 }

@@ -1,7 +1,7 @@
 //! The `httpGet` probe, with the kubelet's rules for headers, redirects and the response body.
 
 use crate::probe::address::PortMap;
-use crate::probe::check::{ProbeResult, USER_AGENT, connect};
+use crate::probe::check::{ProbeFailure, ProbeResult, USER_AGENT, connect};
 use crate::probe::tls;
 use bytes::Bytes;
 use fairlead_proto::error_chain::root_cause;
@@ -54,20 +54,22 @@ impl HttpGet {
         let mut get = self.clone();
         for _ in 0..MAX_REDIRECTS {
             let with_url = |error: String| format!("Get \"{}\": {error}", get.url);
-            let (response, _connection) = get.send().await.map_err(with_url)?;
+            let sent = get.send().await;
+            let (response, _connection) =
+                sent.map_err(|failure| ProbeFailure { message: with_url(failure.message), ..failure })?;
             if let Some(next) = get.redirect(&response).map_err(with_url)? {
                 get = next;
                 continue;
             }
             let status = response.status().as_u16();
             if !(200..400).contains(&status) {
-                return Err(format!("HTTP probe failed with statuscode: {status}"));
+                return Err(format!("HTTP probe failed with statuscode: {status}").into());
             }
             return read_body(response)
                 .await
-                .map_err(|error| with_url(format!("reading the body: {}", root_cause(&error))));
+                .map_err(|error| with_url(format!("reading the body: {}", root_cause(&error))).into());
         }
-        Err(format!("Get \"{}\": stopped after {MAX_REDIRECTS} redirects", get.url))
+        Err(format!("Get \"{}\": stopped after {MAX_REDIRECTS} redirects", get.url).into())
     }
 
     /// Returns the request that a response redirects to. A redirect that leaves the pod is not followed.
@@ -93,11 +95,11 @@ impl HttpGet {
         Ok(Some(Self { url, headers, ports: self.ports.clone() }))
     }
 
-    async fn send(&self) -> Result<(Response<Incoming>, Connection), String> {
+    async fn send(&self) -> Result<(Response<Incoming>, Connection), ProbeFailure> {
         let host = self.url.host_str().unwrap_or_default().trim_matches(['[', ']']);
         let stream = connect(host, url_port(&self.url)).await?;
         if self.url.scheme() == "http" {
-            return send_http1(stream, self.build_request(false)?).await.map_err(|error| root_cause(&error));
+            return send_http1(stream, self.build_request(false)?).await.map_err(|error| root_cause(&error).into());
         }
         let stream = tls::handshake(host, stream).await?;
         let result = if stream.get_ref().1.alpn_protocol() == Some(tls::H2) {
@@ -105,7 +107,7 @@ impl HttpGet {
         } else {
             send_http1(stream, self.build_request(false)?).await
         };
-        result.map_err(|error| root_cause(&error))
+        result.map_err(|error| root_cause(&error).into())
     }
 
     fn build_request(&self, is_http2: bool) -> Result<Request<Empty<Bytes>>, String> {

@@ -1,7 +1,6 @@
 //! Probes one pod. Runs a worker for each container with a startup or readiness probe, and combines their results into
 //! a readiness report.
 
-use crate::probe::check::ProbeResult;
 use crate::probe::config::{PlannedProbe, ProbeConfig};
 use crate::probe::exec::ExecRunner;
 use crate::probe::pending_reports::PendingReports;
@@ -272,9 +271,9 @@ impl Worker {
         let (threshold, mut failures) = (probe.timing.failure_threshold, 0_u32);
         loop {
             let attempt = || probe.check.run(&self.runner, probe.timing.timeout);
-            let Err(error) = schedule.next_result(false, attempt).await else { return };
+            let Err(failure) = schedule.next_result(false, attempt).await else { return };
             failures = failures.saturating_add(1);
-            let mut message = format!("Startup probe failed: {error}");
+            let mut message = format!("Startup probe failed: {}", failure.message);
             if failures >= threshold {
                 message += &format!(" (failureThreshold {threshold} reached; Fairlead does not restart workloads)");
             }
@@ -297,14 +296,14 @@ impl Worker {
                 is_ready = outcome.is_ok();
             }
             self.record_result(
-                &outcome.map_err(|error| format!("Readiness probe failed: {error}")),
+                &outcome.map_err(|failure| format!("Readiness probe failed: {}", failure.message)),
                 consecutive >= threshold,
             );
         }
     }
 
     /// Records a probe result and reports the pod. Readiness changes only if `threshold_reached` is set.
-    fn record_result(&self, outcome: &ProbeResult, threshold_reached: bool) {
+    fn record_result(&self, outcome: &Result<(), String>, threshold_reached: bool) {
         let mut inner = self.reporter.inner.locked();
         let Some(state) = inner.containers.get_mut(self.index) else {
             return;

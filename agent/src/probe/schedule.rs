@@ -14,8 +14,6 @@ const EXTRA_INTERVAL: Duration = Duration::from_millis(500);
 const EXTRA_EXEC_INTERVAL: Duration = Duration::from_secs(1);
 /// How long extra attempts continue. Some pods, such as standby databases, never become ready.
 const EXTRA_WINDOW: Duration = Duration::from_secs(300);
-/// Part of the message of any network probe that finds no listener.
-const REFUSED: &str = "Connection refused";
 
 /// A probe's timing and thresholds, with the kubelet's defaults applied.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -87,7 +85,7 @@ impl Schedule {
         self.has_failed = result.is_err();
         // A port without a listener is the only sign that a process outside a unit or container restarts. A workload
         // that fails in another way may be overloaded, and gets no extra probes.
-        if result.as_ref().is_err_and(|message| !self.was_ready || message.contains(REFUSED)) {
+        if result.as_ref().is_err_and(|failure| !self.was_ready || failure.is_refused) {
             self.extra_until.get_or_insert(Instant::now() + EXTRA_WINDOW);
         }
         result
@@ -102,16 +100,21 @@ impl Schedule {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::probe::check::ProbeFailure;
     use std::cell::Cell;
+
+    fn failure(message: &str) -> ProbeFailure {
+        message.to_owned().into()
+    }
 
     /// Follows a default probe that fails with `error` for `failing_ms`, and changes readiness at the first success or
     /// third failure. Returns the times of the results, in tenths of a second, and the number of attempts.
-    async fn results(mut is_ready: bool, error: &str, failing_ms: u128, count: usize) -> (Vec<u128>, u32) {
+    async fn results(mut is_ready: bool, error: ProbeFailure, failing_ms: u128, count: usize) -> (Vec<u128>, u32) {
         let (start, attempts, mut times) = (Instant::now(), Cell::new(0), Vec::new());
         let mut schedule = Schedule::new(Timing::new(&Probe::default(), None), start, is_ready);
         let attempt = || {
             attempts.set(attempts.get() + 1);
-            std::future::ready(if start.elapsed().as_millis() < failing_ms { Err(error.to_owned()) } else { Ok(()) })
+            std::future::ready(if start.elapsed().as_millis() < failing_ms { Err(error.clone()) } else { Ok(()) })
         };
         while times.len() < count {
             let result = schedule.next_result(is_ready, &attempt).await;
@@ -123,21 +126,23 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn new_workload_is_probed_quickly_and_only_regular_failures_count() {
-        assert_eq!(results(false, "503", 1_200, 3).await, (vec![0, 15, 115], 5));
-        assert_eq!(results(false, "503", 21_200, 4).await.0, [0, 100, 200, 215]);
+        assert_eq!(results(false, failure("503"), 1_200, 3).await, (vec![0, 15, 115], 5));
+        assert_eq!(results(false, failure("503"), 21_200, 4).await.0, [0, 100, 200, 215]);
     }
 
     #[tokio::test(start_paused = true)]
     async fn extra_attempts_end() {
-        let after_window = results(false, "503", u128::MAX, 32).await.1;
-        assert_eq!(results(false, "503", u128::MAX, 42).await.1, after_window + 10);
+        let after_window = results(false, failure("503"), u128::MAX, 32).await.1;
+        assert_eq!(results(false, failure("503"), u128::MAX, 42).await.1, after_window + 10);
     }
 
     #[tokio::test(start_paused = true)]
     async fn only_a_restart_makes_a_workload_that_was_ready_be_probed_quickly() {
-        let refused = std::io::Error::from_raw_os_error(nix::errno::Errno::ECONNREFUSED as i32).to_string();
-        assert_eq!(results(true, &refused, 21_200, 4).await, (vec![0, 100, 200, 215], 6));
-        assert_eq!(results(true, "503", 21_200, 4).await, (vec![0, 100, 200, 300], 4));
+        let refused = ProbeFailure { is_refused: true, ..failure("nobody listens") };
+        assert_eq!(results(true, refused, 21_200, 4).await, (vec![0, 100, 200, 215], 6));
+        let quoted = failure("health rpc probe failed: database: Connection refused");
+        assert_eq!(results(true, quoted, 21_200, 4).await, (vec![0, 100, 200, 300], 4));
+        assert_eq!(results(true, failure("503"), 21_200, 4).await, (vec![0, 100, 200, 300], 4));
     }
 
     #[test]

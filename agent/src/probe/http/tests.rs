@@ -100,7 +100,7 @@ async fn redirects_are_followed_on_the_same_host_only() {
         for (path, expected) in cases {
             match (get("HTTP", address, &path, &[]).run().await, expected) {
                 (Ok(()), None) => {}
-                (Err(error), Some(part)) if error.contains(part) => {}
+                (Err(error), Some(part)) if error.message.contains(part) => {}
                 (outcome, _) => panic!("{path}: {outcome:?}"),
             }
         }
@@ -112,7 +112,7 @@ async fn redirect_to_container_port_uses_host_port() {
     let (address, _) = serve("127.0.0.1", None).await;
     let mut get = get("HTTP", address, "/to/301?http://127.0.0.1/status/503", &[]);
     get.ports = PortMap { mapped: vec![(80, address.port())], is_shared: true };
-    assert!(get.run().await.unwrap_err().contains("statuscode: 503"));
+    assert!(get.run().await.unwrap_err().message.contains("statuscode: 503"));
 }
 
 #[tokio::test]
@@ -121,7 +121,7 @@ async fn first_ten_kib_of_body_must_arrive() {
     let hanging = get("HTTP", address, "/hang/10239", &[]);
     assert!(tokio::time::timeout(Duration::from_millis(300), hanging.run()).await.is_err());
     assert_eq!(get("HTTP", address, "/hang/10240", &[]).run().await, Ok(()));
-    assert!(get("HTTP", address, "/cut/5", &[]).run().await.unwrap_err().contains("reading the body"));
+    assert!(get("HTTP", address, "/cut/5", &[]).run().await.unwrap_err().message.contains("reading the body"));
 }
 
 #[tokio::test]
@@ -130,8 +130,8 @@ async fn https_accepts_any_certificate_with_tls_12_and_13() {
         let (address, _) = serve("127.0.0.1", Some(acceptor(version, b"http/1.1"))).await;
         // The server ends this body without a close_notify.
         assert_eq!(get("HTTPS", address, "/", &[]).run().await, Ok(()));
-        assert!(get("HTTPS", address, "/cut/5", &[]).run().await.unwrap_err().contains("reading the body"));
-        assert!(get("HTTPS", address, "/status/503", &[]).run().await.unwrap_err().contains("statuscode: 503"));
+        assert!(get("HTTPS", address, "/cut/5", &[]).run().await.unwrap_err().message.contains("reading the body"));
+        assert!(get("HTTPS", address, "/status/503", &[]).run().await.unwrap_err().message.contains("statuscode: 503"));
     }
 }
 
