@@ -252,6 +252,8 @@ pub struct DesiredPods {
     alive: BTreeMap<Source, BTreeSet<String>>,
     unreadable_scopes: BTreeSet<(Source, String)>,
     probe_extensions: BTreeMap<NamespacedName, Vec<ProbeExtension>>,
+    /// Set at the first workload beyond [`MAX_WORKLOADS`], which is the only one to be reported.
+    is_over_limit: bool,
 }
 
 impl DesiredPods {
@@ -317,11 +319,11 @@ impl DesiredPods {
             return;
         }
         if self.pods.len() >= MAX_WORKLOADS && !self.pods.contains_key(&name) {
-            if self.pods.len() == MAX_WORKLOADS
-                && !self.problems.iter().any(|problem| problem.what.contains(TOO_MANY_WORKLOADS))
-            {
+            if !self.is_over_limit {
+                self.is_over_limit = true;
                 let message = format!(
-                    "{TOO_MANY_WORKLOADS}: the limit is {MAX_WORKLOADS}, so this workload and later ones are ignored"
+                    "too many workloads on this node: the limit is {MAX_WORKLOADS}, so this workload and later ones are \
+                     ignored"
                 );
                 self.problems.push(Problem::new(source, origin, message));
             }
@@ -341,8 +343,6 @@ impl DesiredPods {
         self.unknown.insert((source, origin.to_owned()));
     }
 }
-
-const TOO_MANY_WORKLOADS: &str = "too many workloads on this node";
 
 /// A workload's state, run ID and user, taken from its systemd unit if it is bound to one.
 struct ResolvedState {

@@ -6,8 +6,9 @@
 use crate::workload::reconcile::PodOp;
 use crate::workload::report::WorkloadReporter;
 use fairlead_proto::v1::workloads_client::WorkloadsClient;
-use fairlead_proto::v1::{DeletePodRequest, Pod, TellRequest, WorkloadResponse, WritePodRequest};
+use fairlead_proto::v1::{DeletePodRequest, Pod, Problem, TellRequest, WorkloadResponse, WritePodRequest};
 use fairlead_proto::view::NamespacedName;
+use prost::Message as _;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -24,8 +25,6 @@ const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(30));
 /// A write conflicts with another node's once its backoff has reached this, about 3 s after the first failure.
 const VIEW_LAG: Duration = Duration::from_secs(3);
-/// Part of the error with which servers before machine version 16 reject a change of a pod's spec.
-const IMMUTABLE_SPEC: &str = "pod updates may not change fields";
 /// Maximum number of Events sent per minute.
 const MAX_EVENTS_PER_MINUTE: u32 = 20;
 
@@ -172,8 +171,8 @@ async fn execute(
         PodOp::Update { uid, pod } | PodOp::Replace { uid, pod } => {
             if matches!(op, PodOp::Update { .. }) {
                 match client.write_pod(write(uid, pod)).await {
-                    Err(status)
-                        if status.code() == Code::InvalidArgument && status.message().contains(IMMUTABLE_SPEC) => {}
+                    // Replace the pod instead.
+                    Err(status) if is_spec_immutable(&status) => {}
                     response => return Ok(response?.into_inner().revision),
                 }
             }
@@ -186,10 +185,41 @@ async fn execute(
     Ok(response.into_inner().revision)
 }
 
+/// Returns whether a write was rejected because it changes a pod's spec, as happens before machine version 16.
+/// Servers of every release name that field among the causes.
+fn is_spec_immutable(status: &Status) -> bool {
+    if status.code() != Code::InvalidArgument {
+        return false;
+    }
+    // Details of another type, such as a proxy's, name no cause.
+    let problem = Problem::decode(status.details()).unwrap_or_default();
+    problem.causes.iter().any(|cause| cause.field == "spec" && cause.reason == "FieldValueForbidden")
+}
+
 /// Returns the revision of a delete, treating `NotFound` as success with revision 0.
 fn ignore_not_found(deleted: Result<Response<WorkloadResponse>, Status>) -> Result<u64, Status> {
     match deleted {
         Err(status) if status.code() == Code::NotFound => Ok(0),
         response => response.map(|response| response.into_inner().revision),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fairlead_proto::model::Invalid;
+
+    fn rejection(cause: &Invalid) -> Status {
+        let problem = Problem { reason: "Invalid".into(), causes: vec![cause.to_wire()], ..Problem::default() };
+        Status::with_details(Code::InvalidArgument, cause.to_string(), problem.encode_to_vec().into())
+    }
+
+    #[test]
+    fn immutable_spec_is_recognized_by_its_cause() {
+        let released_words = "pod updates may not change fields other than `spec.containers[*].image`";
+        assert!(is_spec_immutable(&rejection(&Invalid::forbidden("spec", released_words))));
+        assert!(is_spec_immutable(&rejection(&Invalid::forbidden("spec", "other words"))));
+        assert!(!is_spec_immutable(&rejection(&Invalid::invalid("metadata.labels", released_words, "too long"))));
+        assert!(!is_spec_immutable(&Status::invalid_argument("no details")));
     }
 }

@@ -13,8 +13,6 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-const BETWEEN_PODS: &str = "traffic between pods";
-
 /// The node's state that probes are built from.
 #[derive(Clone, Debug, Default)]
 pub struct Context {
@@ -40,6 +38,8 @@ pub struct Probe {
     packet: Packet,
     /// Set if Fairlead's IPVS chains accept the packet in iptables, so that only native nftables rules can stop it.
     native_only: bool,
+    /// Set for traffic between pods, which needs no Service. Blocking it has a reason of its own.
+    is_between_pods: bool,
 }
 
 /// The endpoints at an address of this host that no container engine accounts for.
@@ -69,7 +69,14 @@ pub fn probes(usage: &Usage, context: &Context, discovered: &PublishedPorts) -> 
     let mut all = Vec::new();
     for (service, local) in &usage.local {
         let mut add = |description, hook, packet| {
-            all.push(Probe { service: service.clone(), description, hook, packet, native_only: false })
+            all.push(Probe {
+                service: service.clone(),
+                description,
+                hook,
+                packet,
+                native_only: false,
+                is_between_pods: false,
+            })
         };
         for target @ (protocol, address) in local.targets.keys().copied() {
             let container = |ports: &PublishedPorts| ports.container(protocol, address, &context.node_ips);
@@ -95,10 +102,11 @@ pub fn probes(usage: &Usage, context: &Context, discovered: &PublishedPorts) -> 
         for packet in pods.flat_map(|target| context.between_pods(*target)) {
             all.extend([false, true].map(|established| Probe {
                 service: service.clone(),
-                description: BETWEEN_PODS,
+                description: "traffic between pods",
                 hook: Hook::Forward,
                 packet: Packet { established, ..packet.clone() },
                 native_only: false,
+                is_between_pods: true,
             }));
         }
     }
@@ -110,7 +118,14 @@ impl Context {
         let mut all = Vec::new();
         let mut add = |description, hook, packet| {
             let native_only = self.is_ipvs && matches!(hook, Hook::Input);
-            all.push(Probe { service: service.clone(), description, hook, packet, native_only });
+            all.push(Probe {
+                service: service.clone(),
+                description,
+                hook,
+                packet,
+                native_only,
+                is_between_pods: false,
+            });
         };
         for target in sample.remote.iter().copied() {
             add("this node's traffic to an endpoint", Hook::Output, self.packet(target));
@@ -214,7 +229,7 @@ pub fn condition(probes: &[Probe], all: &Ruleset, native: &Ruleset, is_partial: 
     let Packet { protocol, destination, .. } = &first.packet;
     let message =
         format!("{rule} blocks {} (port {}/{protocol} of {})", first.description, destination.port(), first.service);
-    let blocks_pods = blocked.iter().any(|(probe, _)| probe.description == BETWEEN_PODS);
+    let blocks_pods = blocked.iter().any(|(probe, _)| probe.is_between_pods);
     let reason = if blocks_pods { pod_network::BLOCKED_REASON } else { "Blocked" };
     let failing =
         conditions::failing(FIREWALL, reason, &message, &join_fixes(blocked.iter().map(|(_, blocker)| blocker)));
@@ -277,5 +292,21 @@ mod tests {
         assert!(blocked.message.contains("other nodes") && blocked.fix.contains("8080"), "{blocked:?}");
         let open = format!("{CLOSED}{ACCEPT}-A INPUT -s 10.0.0.0/24 -p tcp -m tcp --dport 8080 -j ACCEPT\n");
         assert_eq!(evaluate("10.0.0.11", &open).state(), HostConditionState::Ok);
+    }
+
+    #[test]
+    fn blocked_pod_traffic_has_its_own_reason_whatever_it_is_called() {
+        let mut rules = Ruleset::default();
+        rules.add_iptables("iptables", false, &format!("*filter\n{CLOSED}COMMIT\n"));
+        let reason = |description, is_between_pods| {
+            let packet =
+                Context::default().packet((crate::plan::service::Protocol::Tcp, "10.244.1.2:80".parse().unwrap()));
+            let service = NamespacedName::new("default", "web");
+            let probe =
+                Probe { service, description, hook: Hook::Forward, packet, native_only: false, is_between_pods };
+            condition(&[probe], &rules, &Ruleset::default(), false).reason
+        };
+        assert_eq!(reason("other words", true), pod_network::BLOCKED_REASON);
+        assert_eq!(reason("traffic between pods", false), "Blocked");
     }
 }
