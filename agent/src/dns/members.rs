@@ -80,8 +80,20 @@ impl Members {
 
 /// Returns the file's content, or `None` if it is missing or damaged. The servers can resend it.
 fn read_file(directory: &Path) -> Option<ZoneSettings> {
-    let bytes = read_optional(&directory.join(FILE)).ok()??;
-    ZoneSettings::decode(take_record(&mut bytes.strip_prefix(MAGIC)?)?).ok()
+    let path = directory.join(FILE);
+    let bytes = match read_optional(&path) {
+        Ok(bytes) => bytes?,
+        Err(error) => {
+            tracing::warn!(path = %path.display(), %error, "failed to read the saved members for DNS");
+            return None;
+        }
+    };
+    let record = bytes.strip_prefix(MAGIC).and_then(|mut rest| take_record(&mut rest));
+    let settings = record.and_then(|record| ZoneSettings::decode(record).ok());
+    if settings.is_none() {
+        tracing::warn!(path = %path.display(), "the saved members for DNS are damaged");
+    }
+    settings
 }
 
 fn write_file(temporary: &Path, content: &ZoneSettings) -> io::Result<()> {

@@ -18,12 +18,13 @@ use crate::kernel::linux::{EventLoop, in_namespace};
 use crate::sync::certificate::NodeCertificate;
 use crate::view::store::read_cluster;
 use fairlead_proto::simulation;
+use fairlead_proto::v1::Welcome;
 use fairlead_server_dns::{DnsError, Listeners, NODE_LOCAL_ADDRESS, NODE_LOCAL_PORT, Options, Role, Server};
 use follower::{FollowedZone, Follower};
 use members::Members;
 use std::io;
 use std::net::SocketAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use store::ZoneStore;
 use tokio_util::sync::CancellationToken;
@@ -116,10 +117,19 @@ impl NodeDns {
     }
 }
 
+/// Returns the cluster's settings that the agent saved, or the defaults. DNS must start even if they are lost.
+fn saved_cluster(state_dir: &Path) -> Welcome {
+    let saved = read_cluster(state_dir).unwrap_or_else(|error| {
+        tracing::warn!(%error, "failed to read the saved cluster settings; DNS starts without them");
+        None
+    });
+    saved.unwrap_or_default()
+}
+
 async fn load_zone(config: &Config) -> Result<Arc<FollowedZone>, AgentError> {
     let directory = config.state_dir.clone();
     run_blocking(move || {
-        let cluster = read_cluster(&directory).ok().flatten().unwrap_or_default();
+        let cluster = saved_cluster(&directory);
         let empty =
             receiver::empty_zone(&cluster.cluster_domain).map_err(|error| AgentError::Config(error.to_string()))?;
         let data = store::load(&directory, empty);

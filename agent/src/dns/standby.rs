@@ -9,7 +9,6 @@ use crate::config::{Config, DnsListen, DnsOptions, Mode};
 use crate::error::{AgentError, run_blocking};
 use crate::sync::certificate::NodeCertificate;
 use crate::sync::merge_servers;
-use crate::view::store::read_cluster;
 use fairlead_server_dns::{NODE_LOCAL_PORT, Role};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
@@ -61,7 +60,7 @@ async fn load_members(config: &Config) -> Result<Members, AgentError> {
     let config = config.clone();
     run_blocking(move || {
         let certificate = Arc::new(NodeCertificate::open(&config)?);
-        let cluster = read_cluster(&config.state_dir).ok().flatten().unwrap_or_default();
+        let cluster = super::saved_cluster(&config.state_dir);
         certificate.set_servers(merge_servers(&config.servers, &cluster.servers));
         Ok(Members::load(&config, Role::Standby, &cluster.cluster_id, certificate))
     })

@@ -310,6 +310,7 @@ pub async fn renew(config: &Config) -> Result<(), CertificateError> {
     let certificate = NodeCertificate { owner: agent_user(&config.state_dir), ..NodeCertificate::open(config)? };
     let credentials = certificate.credentials().ok_or(CertificateError::NoToken)?;
     let mut last_error = CertificateError::NoToken;
+    // The saved members only add to the configured servers, so a renewal does not need them.
     let members = read_cluster(&config.state_dir).ok().flatten().unwrap_or_default().servers;
     for server in &super::merge_servers(&config.servers, &members) {
         match enroll::renew(server, &credentials).await {

@@ -164,7 +164,8 @@ pub(super) async fn watch_engine(socket: Socket, link: EngineLink, scan_sender: 
         let track = || hangs::track(format!("a request to the container engine at {}", engine.client.name()));
         engine.hang = matches!(error, EngineError::Timeout(..)).then(|| engine.hang.take().unwrap_or_else(track));
         // Podman's API service exits when idle. That does not invalidate the last scan.
-        let is_idle = matches!(error, EngineError::EventStreamEnded(_)) && started_at.elapsed() > BACKOFF.0;
+        let has_stream_ended = matches!(error, EngineError::EventStreamEnded(_) | EngineError::EventStreamFailed(..));
+        let is_idle = has_stream_ended && started_at.elapsed() > BACKOFF.0;
         let error = error.to_string();
         if !is_idle && last_logged != error {
             tracing::info!(why = error, %source, "cannot scan containers; retrying");
@@ -231,7 +232,13 @@ async fn run_session(engine: &mut Engine, scan_sender: &mpsc::Sender<ScanResult>
                 let _ = timeout(DEBOUNCE, others).await;
             }
             event = events.recv() => {
-                let Some(event) = event else { return Err(EngineError::EventStreamEnded(engine.client.name())) };
+                let Some(event) = event else {
+                    return Err(match listener.join_next().await {
+                        Some(Ok(Err(cause))) => EngineError::EventStreamFailed(engine.client.name(), cause),
+                        Some(Err(panic)) => EngineError::EventStreamFailed(engine.client.name(), panic.to_string()),
+                        Some(Ok(Ok(()))) | None => EngineError::EventStreamEnded(engine.client.name()),
+                    });
+                };
                 engine.tracker.record_event(&event, Instant::now());
                 tokio::time::sleep(DEBOUNCE).await;
                 while let Ok(event) = events.try_recv() {

@@ -104,7 +104,13 @@ impl DirectoryScanner {
     /// Creates a scanner for `dir`.
     #[must_use]
     pub fn new(dir: PathBuf) -> Self {
-        let boot_id = fs::read_to_string(BOOT_ID_PATH).unwrap_or_default().trim().to_owned();
+        let boot_id = match fs::read_to_string(BOOT_ID_PATH) {
+            Ok(text) => text.trim().to_owned(),
+            Err(error) => {
+                tracing::warn!(%error, "failed to read the boot ID; a reboot will not count as a restart of workloads");
+                String::new()
+            }
+        };
         Self { disk: reader_of(&dir), dir, boot_id, cache: BTreeMap::new(), is_readable: false }
     }
 
@@ -346,11 +352,20 @@ pub async fn run(dir: PathBuf, scan_sender: mpsc::Sender<ScanResult>) {
     }
     let mut files = DirectoryScanner::new(dir.clone());
     let (mut complete, mut last_error) = (BTreeSet::new(), String::new());
+    let mut is_watch_failure_logged = false;
     loop {
         // Add the watch before scanning, so that no change is missed.
         if let Ok(watcher) = &watcher {
             let (watcher, dir) = (watcher.clone(), dir.clone());
-            disk.run_async(move || drop(watcher.add_watch(&dir))).await;
+            match disk.run_async(move || watcher.add_watch(&dir)).await {
+                Some(Ok(())) => is_watch_failure_logged = false,
+                Some(Err(error)) if error.kind() != io::ErrorKind::NotFound && !is_watch_failure_logged => {
+                    tracing::warn!(%error, "failed to watch workload files; polling every {} s", SCAN_INTERVAL.as_secs());
+                    is_watch_failure_logged = true;
+                }
+                // The scan reports a directory that is missing or hangs.
+                Some(Err(_)) | None => {}
+            }
         }
         let scanned = tokio::task::spawn_blocking(move || {
             let scanned = files.scan(&complete);
@@ -377,6 +392,7 @@ pub async fn run(dir: PathBuf, scan_sender: mpsc::Sender<ScanResult>) {
             () = scan_sender.closed() => return,
             () = tokio::time::sleep(wait) => {}
             changed = changed => {
+                // Without the events, the scan only has to wait for the files to settle.
                 complete = changed.unwrap_or_default();
                 tokio::time::sleep(DEBOUNCE).await;
             }

@@ -136,19 +136,28 @@ pub(crate) async fn serve_with_sources(
         }
     };
     let mut requests = JoinSet::new();
+    let mut is_failing = false;
     loop {
         tokio::select! {
             () = cancel.cancelled() => break,
             accepted = listener.accept(), if requests.len() < MAX_CONCURRENT_REQUESTS => match accepted {
                 Ok((stream, _)) => {
+                    is_failing = false;
                     requests.spawn(serve_connection(stream, context.clone(), aliases.clone(), engines.clone()));
                 }
                 // Probably out of file descriptors; retry shortly.
-                Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
+                Err(error) => {
+                    if !is_failing {
+                        tracing::warn!(%error, "failed to accept a hold request; will retry");
+                    }
+                    is_failing = true;
+                    tokio::time::sleep(Duration::from_millis(100)).await;
+                }
             },
             Some(_) = requests.join_next() => {}
         }
     }
+    // The next agent replaces a socket that is left behind.
     let _ = std::fs::remove_file(&path);
 }
 
@@ -169,6 +178,7 @@ async fn serve_connection(
     aliases: watch::Receiver<Aliases>,
     engines: EngineLink,
 ) {
+    // A client that sends no valid request learns of it from the closed connection.
     let Ok(Ok(line)) = tokio::time::timeout(Duration::from_secs(5), read_line(&mut stream)).await else { return };
     if let Ok(request) = serde_json::from_str::<ContainerRequest>(&line) {
         return request.serve(stream, &context, &engines).await;
@@ -190,6 +200,7 @@ async fn respond(stream: &mut UnixStream, result: &Result<usize, String>) {
         Ok(pods) => format!("{SUCCESS_PREFIX}: {pods} pods\n"),
         Err(error) => format!("{error}\n"),
     };
+    // This fails only if the client has stopped waiting.
     let _ = stream.write_all(text.as_bytes()).await;
 }
 

@@ -96,7 +96,14 @@ impl ChangeBuffer {
 
 /// Reads signals until the connection ends.
 async fn buffer_signals(mut stream: MessageStream, buffer: Arc<ChangeBuffer>) {
-    while let Some(Ok(message)) = stream.next().await {
+    while let Some(received) = stream.next().await {
+        let message = match received {
+            Ok(message) => message,
+            Err(error) => {
+                tracing::info!(%error, "failed to receive systemd's signals");
+                return;
+            }
+        };
         let header = message.header();
         let (Some(path), Some(member)) = (header.path(), header.member()) else { continue };
         let body = message.body();

@@ -58,6 +58,7 @@ struct Api {
 enum Proxy {
     None,
     DeniesPing,
+    DeniesEvents,
     RemovesHeader,
     DeniesVersionedPaths,
 }
@@ -124,6 +125,9 @@ async fn inspect_container(State(engine): State<Engine>, Path(mut parameters): P
 }
 
 async fn stream_events(State(engine): State<Engine>) -> Response {
+    if engine.api.lock().unwrap().proxy == Proxy::DeniesEvents {
+        return StatusCode::FORBIDDEN.into_response();
+    }
     let lines = BroadcastStream::new(engine.events.subscribe()).filter_map(Result::ok);
     Body::from_stream(lines.map(|line| Ok::<_, std::convert::Infallible>(line + "\n"))).into_response()
 }
@@ -469,4 +473,13 @@ async fn negotiates_again_after_an_upgrade_or_downgrade() {
         engine.accepted.lock().unwrap().clear();
         expect_requests(&engine, &mut readings, prefix).await;
     }
+}
+
+#[tokio::test]
+async fn refused_event_stream_is_reported_with_its_status() {
+    let dir = tempfile::tempdir().unwrap();
+    let engine = engine_with_workload(Api { proxy: Proxy::DeniesEvents, ..Api::new(24..=41) });
+    let (mut readings, _tasks) = follow_engine(&engine, &dir);
+    let error = readings.wait_for("the error", Result::err).await;
+    assert!(error.ends_with("the event stream ended: 403 Forbidden"), "{error}");
 }

@@ -6,6 +6,7 @@
 use super::api_version::ApiVersion;
 use super::responses::ContainerSummary;
 use bytes::Bytes;
+use fairlead_proto::error_chain::root_cause;
 use http::{Request, Response, header};
 use http_body_util::{BodyExt as _, Empty, Limited};
 use hyper::body::Incoming;
@@ -45,6 +46,8 @@ pub(super) enum EngineError {
     Timeout(String, u64),
     #[error("{0}: the event stream ended")]
     EventStreamEnded(String),
+    #[error("{0}: the event stream ended: {1}")]
+    EventStreamFailed(String, String),
 }
 
 /// A client for the API at a Unix socket.
@@ -173,26 +176,36 @@ impl EngineClient {
     }
 
     /// Forwards events, one per line, until the stream ends. Ignores `exec_*` events, such as those of health checks.
-    pub async fn forward_events(self, event_sender: mpsc::Sender<Event>) {
+    ///
+    /// # Errors
+    /// Returns the cause if the stream was refused or broke.
+    pub async fn forward_events(self, event_sender: mpsc::Sender<Event>) -> Result<(), String> {
         let filters = serde_json::json!({"type": ["container", "network"]}).to_string();
         let path = format!("/events?filters={}", percent_encode(&filters));
         // There is no time limit, because an engine may not send the response headers until the first event.
-        let Ok((response, _connection)) = self.get(&path).await else { return };
-        let (mut body, mut buffer) = (response.into_body(), Vec::new());
-        while let Some(Ok(frame)) = body.frame().await {
-            let Ok(data) = frame.into_data() else { continue };
-            buffer.extend_from_slice(&data);
+        let (response, _connection) = self.get(&path).await.map_err(|error| error.to_string())?;
+        if !response.status().is_success() {
+            return Err(response.status().to_string());
+        }
+        let mut body = response.into_body();
+        let mut buffer = Vec::new();
+        while let Some(frame) = body.frame().await {
+            let frame = frame.map_err(|error| root_cause(&error))?;
+            let Some(data) = frame.data_ref() else { continue };
+            buffer.extend_from_slice(data);
             while let Some(end) = buffer.iter().position(|byte| *byte == b'\n') {
                 let line: Vec<u8> = buffer.drain(..=end).collect();
+                // An event that cannot be parsed still causes a scan, which finds what has changed.
                 let event = serde_json::from_slice::<Event>(&line).unwrap_or_default();
                 if !event.action.starts_with("exec_") && event_sender.send(event).await.is_err() {
-                    return;
+                    return Ok(());
                 }
             }
             if buffer.len() > MAX_EVENT_BYTES {
-                return;
+                return Err(format!("an event has more than {MAX_EVENT_BYTES} bytes"));
             }
         }
+        Ok(())
     }
 }
 

@@ -9,10 +9,12 @@ use crate::workload::systemd::{SERVICE_INTERFACE, Systemd, SystemdError, UNIT_IN
 use crate::workload::unit_name::{self, Aliases};
 use crate::workload::unit_section::{self, Pairs, UnitProperties};
 use data_encoding::HEXLOWER;
+use fairlead_proto::lock::MutexExt as _;
 use futures::StreamExt as _;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
-use std::io::Read as _;
+use std::io::{self, Read as _};
+use std::sync::Mutex;
 use std::time::Duration;
 use zbus::zvariant::OwnedValue;
 
@@ -20,6 +22,8 @@ use zbus::zvariant::OwnedValue;
 const MAX_FILE_BYTES: u64 = 256 * 1024;
 /// Maximum number of files read for one unit.
 const MAX_FILES_PER_UNIT: usize = 64;
+/// Maximum number of unreadable unit files that are logged.
+const MAX_LOGGED_FILES: usize = 32;
 /// How long a scan waits for the files of one unit.
 const READ_WAIT: Duration = Duration::from_secs(2);
 /// Maximum number of units whose files a scan waits for at the same time.
@@ -251,9 +255,26 @@ async fn fetch_details(systemd: &Systemd, unit: &mut CachedUnit) -> Result<(), S
     Ok(())
 }
 
+/// Logs a unit file that cannot be read, once per file. It is no warning, because a file that only root may read
+/// usually belongs to a unit that is no workload.
+fn log_unreadable(path: &str, error: &io::Error) {
+    static LOGGED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    // systemd lists the file of a removed unit until it is reloaded.
+    if error.kind() == io::ErrorKind::NotFound {
+        return;
+    }
+    let mut logged = LOGGED.locked();
+    if logged.len() < MAX_LOGGED_FILES && logged.insert(path.to_owned()) {
+        tracing::info!(path, %error, "cannot read a unit file; any [X-Fairlead] section in it is ignored");
+    }
+}
+
 fn read_unit_file(path: &str) -> Option<String> {
     let mut bytes = Vec::new();
-    File::open(path).ok()?.take(MAX_FILE_BYTES).read_to_end(&mut bytes).ok()?;
+    if let Err(error) = File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut bytes)) {
+        log_unreadable(path, &error);
+        return None;
+    }
     // systemd runs a unit whose other sections are not UTF-8, so its workload must not disappear.
     Some(fairlead_proto::text::decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned()))
 }
