@@ -100,14 +100,24 @@ pub async fn run(consensus: Consensus, alarms: Arc<Alarms>, cancel: Cancellation
                 return;
             }
             let request = FenceRequest { header: Some(consensus.peer_header(member)), index, reason: reason.into() };
-            if let Ok(mut peer) = consensus.peer_client(member).await {
-                let _ = tokio::time::timeout(request_timeout(&consensus), peer.fence(request)).await;
+            if let Err(error) = fence(&consensus, member, request).await {
+                tracing::warn!(member = %name, error, "a diverged member did not confirm that it stops");
             }
         }
         // Clear the alarm only when every member responds and agrees, so that it stays raised while one is stopped.
         if agreed && by_member.len() == consensus.members().len() {
             alarms.set("divergence", None);
         }
+    }
+}
+
+/// Asks another member to stop.
+async fn fence(consensus: &Consensus, member: u64, request: FenceRequest) -> Result<(), String> {
+    let mut peer = consensus.peer_client(member).await.map_err(|error| error.to_string())?;
+    match tokio::time::timeout(request_timeout(consensus), peer.fence(request)).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(status)) => Err(status.to_string()),
+        Err(_) => Err("timed out".to_owned()),
     }
 }
 

@@ -21,7 +21,7 @@ pub(crate) struct Disk {
 
 impl Disk {
     pub(super) fn new(path: PathBuf, mark: SyncMark) -> Self {
-        let free_bytes = Mutex::new(free_disk_bytes(&path).ok());
+        let free_bytes = Mutex::new(free_disk_bytes(&path).inspect_err(log_unknown_space).ok());
         Self { path, mark, calls: InFlight::default(), free_bytes }
     }
 
@@ -32,13 +32,21 @@ impl Disk {
 
     /// Measures the free space and syncs the mark. Blocks for as long as the disk does.
     pub(crate) fn probe(&self) {
-        let free_bytes = self.calls.track(|| free_disk_bytes(&self.path).ok());
-        *self.free_bytes.locked() = free_bytes;
+        let measured = self.calls.track(|| free_disk_bytes(&self.path));
+        let was_known = self.free_bytes().is_some();
+        if was_known && let Err(error) = &measured {
+            log_unknown_space(error);
+        }
+        *self.free_bytes.locked() = measured.ok();
         // A disk that fails, rather than hangs, stops the member at its next write.
         if let Err(error) = self.calls.track(|| self.mark.sync()) {
             tracing::debug!(%error, "failed to sync the sync mark");
         }
     }
+}
+
+fn log_unknown_space(error: &std::io::Error) {
+    tracing::warn!(%error, "failed to measure the free disk space, so a full disk cannot be foreseen");
 }
 
 /// Returns the bytes available to this process on the file system that contains `path`.

@@ -20,7 +20,14 @@ pub(super) struct SyncMark(File);
 impl SyncMark {
     /// Returns the mark of the database in `directory`, or `None` if it is missing or unreadable.
     pub(super) fn read(directory: &Path) -> Option<u64> {
-        let bytes = std::fs::read(directory.join(FILE_NAME)).ok()?;
+        let bytes = match std::fs::read(directory.join(FILE_NAME)) {
+            Ok(bytes) => bytes,
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return None,
+            Err(error) => {
+                tracing::warn!(%error, "failed to read the sync mark, so lost writes cannot be detected with it");
+                return None;
+            }
+        };
         let (sequence, rest) = bytes.split_first_chunk()?;
         let (sequence, check) = (u64::from_be_bytes(*sequence), u64::from_be_bytes(*rest.first_chunk()?));
         (sequence == !check).then_some(sequence)
