@@ -261,9 +261,8 @@ pub(super) fn uid_conflict(resource: &kinds::Kind, name: &str, expected: &str, a
 /// Creates a 409 failure for a name that is already in use.
 #[must_use]
 pub fn already_exists(resource: &kinds::Kind, name: &str) -> Failure {
-    let missing = not_found(resource, name);
-    let message = missing.message.replace("not found", "already exists");
-    Failure { code: 409, reason: "AlreadyExists".into(), message, ..missing }
+    let message = format!("{} {name:?} already exists", qualified_name(resource.group, resource.plural));
+    with_object_details(resource.group, resource.plural, name, Failure::new(409, "AlreadyExists", message))
 }
 
 /// Returns the 429 failure for a caller who is at one of its limits.

@@ -31,9 +31,31 @@ const KEEPALIVE: Duration = Duration::from_secs(2);
 const PING_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a leader counts as active after its last message, in milliseconds. Several election timeouts long.
 const LEADER_CONTACT_WINDOW_MS: u64 = 3_000;
-/// Error returned to a removed member. Peers compare this text exactly, so it must stay the same across versions.
+/// Error returned to a removed member. Members up to 0.3.0 compare this text exactly, so it must stay the same.
 pub(crate) const REMOVED_MESSAGE: &str =
     "this member was removed from the cluster and can't come back: stop it, and remove its data directory";
+/// The metadata key that marks an error as the one for a removed member.
+const REMOVED_KEY: &str = "fairlead-member-removed";
+
+/// Returns the error that tells its caller that it was removed from the cluster.
+pub(super) fn removed_status() -> tonic::Status {
+    let mut status = tonic::Status::permission_denied(REMOVED_MESSAGE);
+    status.metadata_mut().insert(REMOVED_KEY, tonic::metadata::MetadataValue::from_static("true"));
+    status
+}
+
+/// Returns whether a peer's error is its [`removed_status`].
+fn reports_removal(status: &tonic::Status) -> bool {
+    if status.code() != tonic::Code::PermissionDenied {
+        return false;
+    }
+    status.metadata().contains_key(REMOVED_KEY) || old_member_reports_removal(status.message())
+}
+
+/// Members up to 0.3.0 send no [`REMOVED_KEY`].
+fn old_member_reports_removal(message: &str) -> bool {
+    message == REMOVED_MESSAGE
+}
 
 /// The cluster's members, including this one, with a lazily opened connection to each.
 ///
@@ -159,7 +181,7 @@ impl Peers {
 
     /// Marks this member as removed if a peer's error reports that.
     pub(crate) fn detect_removal(&self, status: &tonic::Status) {
-        if status.code() == tonic::Code::PermissionDenied && status.message() == REMOVED_MESSAGE {
+        if reports_removal(status) {
             self.removed.send_replace(true);
         }
     }
@@ -368,5 +390,17 @@ mod tests {
         assert!(!accepts(&member("n9"), 9) && accepts(&member("n2"), 2));
         peers.last_leader_contact_ms.store(0, Ordering::Relaxed);
         assert!(accepts(&member("n9"), 9));
+    }
+
+    #[test]
+    fn removal_is_recognized_by_its_mark_or_by_the_released_words() {
+        let released =
+            "this member was removed from the cluster and can't come back: stop it, and remove its data directory";
+        assert_eq!(removed_status().message(), released, "released members compare it");
+        let metadata = removed_status().metadata().clone();
+        assert!(reports_removal(&tonic::Status::with_metadata(tonic::Code::PermissionDenied, "other words", metadata)));
+        assert!(reports_removal(&tonic::Status::permission_denied(released)));
+        assert!(!reports_removal(&tonic::Status::permission_denied("other words")));
+        assert!(!reports_removal(&tonic::Status::unavailable(released)));
     }
 }

@@ -5,7 +5,7 @@ use crate::raft::fast_failover::AppendStreamGuard;
 use crate::raft::forward;
 use crate::raft::greeting::Greeter;
 use crate::raft::membership::ManageError;
-use crate::raft::peers::{Peers, REMOVED_MESSAGE};
+use crate::raft::peers::{Peers, removed_status};
 use crate::raft::{Consensus, Raft};
 use crate::storage::raft_types::TypeConfig;
 use crate::storage::{SnapshotStore, codec};
@@ -71,15 +71,15 @@ impl PeerService {
     }
 
     /// Rejects a request unless it comes from a member and is addressed to this one. A removed member gets
-    /// [`REMOVED_MESSAGE`].
+    /// [`removed_status`].
     pub(crate) fn check_sender(&self, caller: &Identity, header: Option<&wire::PeerHeader>) -> Result<(), Status> {
         if header.is_some_and(|header| self.former_fingerprints.contains(&header.cluster_id)) {
-            return Err(Status::permission_denied(REMOVED_MESSAGE));
+            return Err(removed_status());
         }
         let same_cluster = header.filter(|header| header.cluster_id == self.peers.fingerprint());
         let state = self.consensus.get().map(|consensus| consensus.local_snapshot());
         if same_cluster.zip(state).is_some_and(|(header, snapshot)| snapshot.state.is_retired(header.from)) {
-            return Err(Status::permission_denied(REMOVED_MESSAGE));
+            return Err(removed_status());
         }
         self.record_own_leadership();
         self.peers.check_header(caller, header)

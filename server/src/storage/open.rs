@@ -380,10 +380,16 @@ fn families() -> [ColumnFamilyDescriptor; 3] {
     [keys::META, keys::LOG, keys::STATE].map(|name| ColumnFamilyDescriptor::new(name, family.clone()))
 }
 
+/// Returns whether RocksDB's error says that the database is open elsewhere. Only its text tells that from other I/O
+/// errors.
+fn is_locked(error: &str) -> bool {
+    error.contains("While lock file") || error.contains("lock hold by current process")
+}
+
 fn to_open_error(path: &Path, error: &rocksdb::Error) -> OpenError {
     let path = path.to_owned();
     let reason = error.to_string();
-    if reason.contains("While lock file") || reason.contains("lock hold by current process") {
+    if is_locked(&reason) {
         OpenError::Locked(path)
     } else if error.kind() == rocksdb::ErrorKind::IOError {
         let error = io::Error::other(reason);
