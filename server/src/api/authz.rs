@@ -12,7 +12,7 @@ use crate::pki::Identity;
 use crate::pki::identity::ADMINS_GROUP;
 use fairlead_proto::internal::v1::access_record;
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key};
-use fairlead_proto::v1::{Kind, Problem};
+use fairlead_proto::v1::{FieldProblem, Kind, Problem};
 use tonic::{Code, Status};
 
 #[cfg(not(without_compat))]
@@ -173,6 +173,11 @@ pub const RPCS: &[(&str, AccessClass)] = &[
     ("grpc.reflection.v1.ServerReflection/ServerReflectionInfo", AccessClass::Known),
 ];
 
+/// The reason in [`Problem::causes`] for an RPC that is denied because this server does not know it.
+pub const UNKNOWN_RPC_CAUSE: &str = "RpcUnknown";
+/// The reason in [`Problem::causes`] for an RPC that is not for this kind of caller.
+const FORBIDDEN_RPC_CAUSE: &str = "RpcForbidden";
+
 /// Returns the RPC name to use as a metric label. All unknown paths map to `other`.
 #[must_use]
 pub fn rpc_name(path: &str) -> &'static str {
@@ -187,7 +192,6 @@ pub fn rpc_name(path: &str) -> &'static str {
 pub fn authorize_rpc(state: &State, identity: &Identity, path: &str) -> Result<(), Status> {
     let rpc = path.strip_prefix('/').unwrap_or(path);
     let class = RPCS.iter().find(|(name, _)| *name == rpc).map(|(_, class)| *class);
-    let deny = || Err(denied_status(identity, &format!("{identity} is not allowed to call {rpc}")));
     match (class, identity) {
         (Some(AccessClass::Public), _) | (_, Identity::Unsecured) => Ok(()),
         (_, Identity::Anonymous) => Err(denied_status(identity, "")),
@@ -197,8 +201,20 @@ pub fn authorize_rpc(state: &State, identity: &Identity, path: &str) -> Result<(
         | (Some(AccessClass::ByNamespace), Identity::User { .. }) => Ok(()),
         (Some(AccessClass::Everywhere(verb)), Identity::User { .. }) => authorize(state, identity, verb, ""),
         (Some(AccessClass::Member), Identity::User { .. }) => authorize(state, identity, Verb::Admin, ""),
-        _ => deny(),
+        (Some(_), _) => Err(denied_rpc_status(identity, rpc, FORBIDDEN_RPC_CAUSE)),
+        (None, _) => Err(denied_rpc_status(identity, rpc, UNKNOWN_RPC_CAUSE)),
     }
+}
+
+/// Denies an RPC to an authenticated caller. Clients up to 0.3.0 look for the RPC's name in the message.
+fn denied_rpc_status(identity: &Identity, rpc: &str, cause: &str) -> Status {
+    let problem = Problem {
+        reason: "Forbidden".into(),
+        message: format!("{identity} is not allowed to call {rpc}"),
+        causes: vec![FieldProblem { reason: cause.into(), ..FieldProblem::default() }],
+        ..Problem::default()
+    };
+    status::status(Code::PermissionDenied, problem)
 }
 
 /// Checks whether `identity` may perform `verb` in `namespace`. An empty namespace means cluster-wide.
@@ -404,6 +420,18 @@ mod tests {
         let state = &world.snapshot.state;
         for path in ["/fairlead.v1.Objects/Nothing", "/", "", "/fairlead.internal.v1.Peer/Vote"] {
             assert!(authorize_rpc(state, &user("root", &[ADMINS_GROUP]), path).is_err(), "{path}");
+        }
+    }
+
+    #[test]
+    fn denied_rpc_has_a_cause_that_tells_whether_it_is_known() {
+        let world = World::new();
+        let node = Identity::Node("n1".into());
+        for (rpc, cause) in [("Hosts/Future", UNKNOWN_RPC_CAUSE), ("Hosts/RemoveMember", FORBIDDEN_RPC_CAUSE)] {
+            let status = authorize_rpc(&world.snapshot.state, &node, &format!("/fairlead.v1.{rpc}")).unwrap_err();
+            let problem = <Problem as prost::Message>::decode(status.details()).unwrap();
+            assert_eq!((problem.reason.as_str(), problem.causes[0].reason.as_str()), ("Forbidden", cause));
+            assert!(problem.message.contains("fairlead.v1.Hosts/"), "released clients look for this");
         }
     }
 }

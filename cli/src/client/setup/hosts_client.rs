@@ -11,7 +11,8 @@ use crate::options::read_small_file;
 use anyhow::Context as _;
 use fairlead_proto::tls::{self, Credentials, Transport};
 use fairlead_proto::v1::hosts_client::HostsClient;
-use fairlead_proto::v1::{ClusterDescription, ExposeRequest, ExposeResponse, HostChanged, HostRequest};
+use fairlead_proto::v1::{ClusterDescription, ExposeRequest, ExposeResponse, HostChanged, HostRequest, Problem};
+use fairlead_server::api::authz::UNKNOWN_RPC_CAUSE;
 use std::time::Duration;
 use tonic::{Response, Status};
 
@@ -89,9 +90,25 @@ impl OwnIdentity {
 
 /// Like [`request_error`]. An older server denies the calls that it does not know.
 pub fn hosts_error(failure: Failure) -> anyhow::Error {
-    let is_unknown = matches!(&failure, Failure::Server(problem) if problem.reason == "MethodNotAllowed" || problem.message.contains("fairlead.v1.Hosts/"));
+    let is_unknown = matches!(&failure, Failure::Server(problem) if is_unknown_rpc(problem));
     let error = request_error(failure);
     if is_unknown { error.context("the servers may be older than this program; upgrade them first") } else { error }
+}
+
+/// Returns whether a server rejected a call because it does not know the RPC.
+fn is_unknown_rpc(problem: &Problem) -> bool {
+    if problem.reason == "MethodNotAllowed" {
+        return true;
+    }
+    if problem.causes.is_empty() {
+        return old_server_denies_hosts_rpc(&problem.message);
+    }
+    problem.causes.iter().any(|cause| cause.reason == UNKNOWN_RPC_CAUSE)
+}
+
+/// Servers up to 0.3.0 give no cause. They name the RPC, whether it is unknown or only forbidden.
+fn old_server_denies_hosts_rpc(message: &str) -> bool {
+    message.contains("fairlead.v1.Hosts/")
 }
 
 /// Returns every server that this host's daemons know of.
@@ -113,4 +130,30 @@ pub fn known_servers(installed: &Installed) -> Vec<String> {
         servers.push(format!("127.0.0.1:{GRPC_PORT}"));
     }
     servers
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fairlead_proto::v1::FieldProblem;
+
+    fn advises_upgrade(message: &str, cause: Option<&str>) -> bool {
+        let cause = cause.map(|reason| FieldProblem { reason: reason.into(), ..FieldProblem::default() });
+        let causes = cause.into_iter().collect();
+        let problem = Problem { reason: "Forbidden".into(), message: message.into(), causes, ..Problem::default() };
+        hosts_error(Failure::Server(Box::new(problem))).to_string().contains("upgrade them first")
+    }
+
+    #[test]
+    fn upgrade_advice_follows_the_cause() {
+        assert!(advises_upgrade("other words", Some(UNKNOWN_RPC_CAUSE)));
+        assert!(!advises_upgrade("user:a is not allowed to call fairlead.v1.Hosts/Expose", Some("RpcForbidden")));
+    }
+
+    #[test]
+    fn upgrade_advice_follows_the_words_of_released_servers() {
+        assert!(advises_upgrade("node:n1 may not call fairlead.v1.Hosts/Describe", None));
+        assert!(advises_upgrade("node:n1 is not allowed to call fairlead.v1.Hosts/Describe", None));
+        assert!(!advises_upgrade("user:a does not have the admin role cluster-wide", None));
+    }
 }
