@@ -204,6 +204,9 @@ fn check_drift(node: &NodeProgress, dataplane: &NodeDataplane) -> Finding {
 }
 
 /// Returns the hint for a data plane error, chosen by the text of the error.
+///
+/// The words are those of iptables, nft and the C library, which the agent quotes, and they have no typed form. The
+/// exception is the agent's own message about a missing program, which a test ties to this function.
 fn kernel_error_hint(error: &str) -> &'static str {
     let mentions = |parts: &[&str]| parts.iter().any(|part| error.to_ascii_lowercase().contains(part));
     if mentions(&["is not installed"]) {
@@ -356,5 +359,11 @@ mod tests {
         assert_eq!(finding.details[MAX_LISTED_DETAILS], "and 2 more");
         let evaluated = vec![NodeFindings { node: "n1".into(), mode: "nftables".into(), findings: vec![finding] }];
         assert_eq!(to_json(&evaluated)[0]["ok"], false);
+    }
+
+    #[test]
+    fn hint_recognizes_the_agents_error_for_a_missing_program() {
+        let error = fairlead_agent::kernel::KernelError::Missing { program: "nft".into(), package: "nftables" };
+        assert_eq!(kernel_error_hint(&error.to_string()), "install the missing program on the node");
     }
 }
