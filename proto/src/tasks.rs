@@ -6,7 +6,7 @@ use std::convert::Infallible;
 use std::fmt::Display;
 use std::time::Duration;
 use tokio::runtime::Builder;
-use tokio::task::{Id, JoinSet};
+use tokio::task::{Id, JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 /// A task may exit without an error because something that it depends on has failed. This is how long to wait for the
@@ -105,9 +105,64 @@ impl Tasks {
     }
 }
 
+/// Returns the output of the task `name`, or `None` if it has none. Logs a panic, but not a cancellation, which is
+/// normal at shutdown.
+pub fn output_or_log<T>(name: &'static str, joined: Result<T, JoinError>) -> Option<T> {
+    match joined {
+        Ok(output) => Some(output),
+        Err(error) => {
+            if error.is_panic() {
+                tracing::error!(task = name, %error, "a task panicked");
+            }
+            None
+        }
+    }
+}
+
+/// Runs `task`, and logs its name if it panics. This is for tasks that nobody joins.
+///
+/// The panic's own message on standard error names only a line of code, not the work that has stopped.
+pub async fn log_panic<T>(name: &'static str, task: impl Future<Output = T>) -> T {
+    let _guard = LogOnPanic(name);
+    task.await
+}
+
+/// Logs the name of a task if it is dropped while the task unwinds.
+struct LogOnPanic(&'static str);
+
+impl Drop for LogOnPanic {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            tracing::error!(task = self.0, "a task panicked");
+        }
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+    use std::sync::Arc;
+
+    #[tokio::test]
+    async fn logs_panics_but_not_cancellations() {
+        let log = tempfile::NamedTempFile::new().unwrap();
+        let subscriber = tracing_subscriber::fmt().with_writer(Arc::new(log.reopen().unwrap())).finish();
+        let _default = tracing::subscriber::set_default(subscriber);
+        let failing = async || "a bug".parse::<u8>().expect("a bug");
+
+        assert_eq!(output_or_log("joined", tokio::spawn(failing()).await), None);
+        assert!(tokio::spawn(log_panic("detached", failing())).await.unwrap_err().is_panic());
+        assert_eq!(output_or_log("finished", tokio::spawn(log_panic("finished", async { 1 })).await), Some(1));
+        let cancelled = tokio::spawn(log_panic("cancelled", std::future::pending::<()>()));
+        tokio::task::yield_now().await;
+        cancelled.abort();
+        assert_eq!(output_or_log("cancelled", cancelled.await), None);
+
+        let text = std::fs::read_to_string(log.path()).unwrap();
+        let lines: Vec<&str> = text.lines().collect();
+        assert_eq!(lines.len(), 2, "{text}");
+        assert!(lines[0].contains("joined") && lines[0].contains("a bug") && lines[1].contains("detached"), "{text}");
+    }
 
     #[tokio::test(start_paused = true)]
     async fn reports_failed_task_instead_of_its_dependents() {

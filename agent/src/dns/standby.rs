@@ -9,6 +9,7 @@ use crate::config::{Config, DnsListen, DnsOptions, Mode};
 use crate::error::{AgentError, run_blocking};
 use crate::sync::certificate::NodeCertificate;
 use crate::sync::merge_servers;
+use fairlead_proto::tasks::log_panic;
 use fairlead_server_dns::{NODE_LOCAL_PORT, Role};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
@@ -39,7 +40,7 @@ pub async fn run(
     let failed = |error: &dyn Display| AgentError::Config(format!("DNS standby: {error}"));
     let _lock = lock(&config.state_dir).map_err(|error| failed(&format!("{}: {error}", config.state_dir.display())))?;
     if let Some(address) = prepare_address(DnsListen::NodeLocal, config.netns.clone(), mode).await {
-        tokio::spawn(address.maintain(None, cancel.clone()));
+        tokio::spawn(log_panic("DNS address", address.maintain(None, cancel.clone())));
     }
     while !cancel.is_cancelled() {
         let listeners = bind(config, SocketAddr::from((Ipv4Addr::UNSPECIFIED, NODE_LOCAL_PORT)), Role::Standby).await?;

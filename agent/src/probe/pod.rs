@@ -8,6 +8,7 @@ use crate::probe::schedule::Schedule;
 use crate::workload::local::LocalWorkload;
 use crate::workload::spec::extension::ProbeKind;
 use fairlead_proto::lock::MutexExt as _;
+use fairlead_proto::tasks::log_panic;
 use fairlead_proto::v1::{Container, Pod, PodReadiness, PodSpec};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -100,7 +101,7 @@ impl PodProber {
                 reporter: reporter.clone(),
                 runner: context.runner.clone(),
             };
-            workers.spawn(worker.run(started_at, delay));
+            workers.spawn(log_panic("probe worker", worker.run(started_at, delay)));
         }
         // Report at once, unless the pod is already ready and has probes: then the first probe result triggers the
         // report.

@@ -7,6 +7,7 @@ use crate::host_monitor::check_host;
 use crate::outlier::Ejections;
 use crate::path::Paths;
 use fairlead_proto::simulation::spawn_blocking;
+use fairlead_proto::tasks::output_or_log;
 use fairlead_proto::v1::{DataplaneAnswer, DataplaneQuery, HostCheckAnswer, HostCheckQuery, PathQuery};
 use std::sync::Arc;
 use std::time::Duration;
@@ -75,12 +76,17 @@ impl Queries {
 
     /// Waits for the next answer. Cancel safe.
     pub(super) async fn next_answer(&mut self) -> DataplaneAnswer {
-        tokio::select! {
-            biased;
-            Some(Ok(answer)) = self.host_checks.join_next() => answer,
-            Some(Ok(answer)) = self.path_queries.join_next() => answer,
-            Some(answer) = self.diagnostics.1.recv() => answer,
-            else => std::future::pending().await,
+        loop {
+            let answer = tokio::select! {
+                biased;
+                Some(joined) = self.host_checks.join_next() => output_or_log("host check", joined),
+                Some(joined) = self.path_queries.join_next() => output_or_log("path query", joined),
+                Some(answer) = self.diagnostics.1.recv() => Some(answer),
+                else => std::future::pending().await,
+            };
+            if let Some(answer) = answer {
+                return answer;
+            }
         }
     }
 

@@ -20,6 +20,7 @@ use crate::workload::sockets::Socket;
 use client::{EngineClient, EngineError};
 use fairlead_proto::hangs;
 use fairlead_proto::model::workload::Source;
+use fairlead_proto::tasks::output_or_log;
 use link::{EngineLink, Inventory, Requests};
 use responses::{ContainerSummary, EngineInfo};
 use serde_json::Value;
@@ -127,7 +128,7 @@ impl Engine {
     /// Records the next inspection that finishes, and returns its container's ID, or `None` if none is in flight.
     /// Cancel safe.
     async fn finish_inspection(&mut self) -> Option<String> {
-        let (summary, result) = self.inspections.join_next().await?.ok()?;
+        let (summary, result) = output_or_log("container inspection", self.inspections.join_next().await?)?;
         self.tracker.record_inspection(&summary, result, Instant::now());
         Some(summary.id)
     }

@@ -10,6 +10,7 @@ use crate::workload::ScanResult;
 use crate::workload::desired::{SourceSnapshot, Workload, WorkloadState};
 use crate::workload::spec::{self, WorkloadSpec};
 use fairlead_proto::model::workload::Source;
+use fairlead_proto::tasks::output_or_log;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, InotifyEvent};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata, OpenOptions};
@@ -371,7 +372,9 @@ pub async fn run(dir: PathBuf, scan_sender: mpsc::Sender<ScanResult>) {
             let scanned = files.scan(&complete);
             (files, scanned)
         });
-        let Ok((scanner, (result, rescan_after))) = scanned.await else { return };
+        let Some((scanner, (result, rescan_after))) = output_or_log("workload file scan", scanned.await) else {
+            return;
+        };
         files = scanner;
         complete = BTreeSet::new();
         // Send a repeated error, such as a missing directory, only once.

@@ -19,6 +19,7 @@ use crate::workload::local::{LocalWorkload, LocalWorkloads};
 use crate::workload::unit_name::{self, Aliases};
 use containers::ContainerRequest;
 use fairlead_proto::model::workload::WorkloadAnnotations;
+use fairlead_proto::tasks::output_or_log;
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::{Pod, WaitProgrammedRequest};
 use fairlead_proto::view::NamespacedName;
@@ -154,7 +155,7 @@ pub(crate) async fn serve_with_sources(
                     tokio::time::sleep(Duration::from_millis(100)).await;
                 }
             },
-            Some(_) = requests.join_next() => {}
+            Some(joined) = requests.join_next() => drop(output_or_log("hold request", joined)),
         }
     }
     // The next agent replaces a socket that is left behind.

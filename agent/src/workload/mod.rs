@@ -32,6 +32,7 @@ use crate::view::subscription::Interest;
 use containers::link::EngineLink;
 use desired::{DesiredPods, SourceSnapshot, SourceState, SourceStates, UNREADABLE_GRACE_MS, UnitStatus, WorkloadState};
 use fairlead_proto::model::workload::Source;
+use fairlead_proto::tasks::output_or_log;
 use fairlead_proto::v1::Pod;
 use fairlead_proto::view::NamespacedName;
 use local::LocalWorkloads;
@@ -224,6 +225,7 @@ impl WorkloadController {
                 () = self.relevant_pod_changed() => {}
                 changed = channel.changed() => if changed.is_err() { return },
                 Ok(()) = exec_denied.changed() => {}
+                Some(joined) = source_tasks.join_next() => drop(output_or_log("workload source", joined)),
                 () = tokio::time::sleep(wait) => {}
             }
             while let Ok(scan) = scans.try_recv() {

@@ -13,6 +13,7 @@ use data_encoding::HEXLOWER;
 use fairlead_proto::hangs;
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::model::workload::Source;
+use fairlead_proto::tasks::output_or_log;
 use scanner::UnitScanner;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex};
@@ -208,7 +209,12 @@ async fn run_session(
         }
         full_scan = tokio::select! {
             _ = interval.tick() => true,
-            _ = listeners.join_next() => return Err(SystemdError::Ended),
+            joined = listeners.join_next() => {
+                if let Some(joined) = joined {
+                    output_or_log("systemd signals", joined);
+                }
+                return Err(SystemdError::Ended);
+            }
             () = buffer.changed.notified() => scanner.apply_changes(buffer.take()),
             changed = referenced.changed() => {
                 if changed.is_err() {

@@ -9,6 +9,7 @@ use crate::machine::Snapshot;
 use crate::raft::Consensus;
 use bytes::Bytes;
 use fairlead_proto::simulation::{self, spawn_blocking};
+use fairlead_proto::tasks::output_or_log;
 use fairlead_proto::v1::ZoneSettings;
 use fairlead_server_dns::zone::Zone;
 use fairlead_server_dns::{ReadFailed, SharedZone, ZoneData, ZoneSource};
@@ -220,9 +221,9 @@ fn update_settings(data: &mut ZoneData, settings: ZoneSettings) {
     }
 }
 
-/// Runs `work`, on the blocking pool if it is large. Returns `None` if the runtime is shutting down.
+/// Runs `work`, on the blocking pool if it is large. Returns `None` if it panics there, or at shutdown.
 async fn run_work<T: Send + 'static>(is_large: bool, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-    if is_large { spawn_blocking(work).await.ok() } else { Some(work()) }
+    if is_large { output_or_log("DNS zone", spawn_blocking(work).await) } else { Some(work()) }
 }
 
 /// The [`ZoneSource`] of a server, which listens for DNS before it has joined the cluster.

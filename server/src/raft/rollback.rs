@@ -13,6 +13,7 @@ use crate::raft::{Consensus, StartError};
 use crate::storage::data_versions::{DataVersionStore, DataVersions};
 use crate::storage::raft_types::LogId;
 use crate::storage::{RejoinMarker, Storage, codec};
+use fairlead_proto::tasks::log_panic;
 use openraft::storage::{RaftLogReader as _, RaftLogStorage as _};
 use std::collections::BTreeSet;
 use std::io;
@@ -104,7 +105,7 @@ impl RollbackDetector {
         if self.detect(responses) && !consensus.inner.rejoining.swap(true, Ordering::AcqRel) {
             consensus.update_election_eligibility();
             self.marker.set().await?;
-            tokio::spawn(consensus.clone().finish_rejoin(self.marker.clone()));
+            tokio::spawn(log_panic("rejoin", consensus.clone().finish_rejoin(self.marker.clone())));
         }
         if consensus.is_rejoining() {
             if self.phase == Phase::OlderCopy {

@@ -31,6 +31,7 @@ use fairlead_proto::internal::v1::peer_health_server::PeerHealthServer;
 use fairlead_proto::internal::v1::peer_reads_server::PeerReadsServer;
 use fairlead_proto::internal::v1::peer_server::PeerServer;
 use fairlead_proto::simulation::spawn_blocking;
+use fairlead_proto::tasks::log_panic;
 use fairlead_proto::tls::Transport;
 use ipnet::{IpNet, Ipv4Net};
 use monitor::{announce_history, stop_if_removed, watch_raft_metrics};
@@ -182,7 +183,10 @@ impl Consensus {
             rejoining: rejoining.clone(),
             consensus: started.clone(),
         };
-        tokio::spawn(serve(connections(listener, config.security.clone()), service, cancel.clone()));
+        tokio::spawn(log_panic(
+            "peer service",
+            serve(connections(listener, config.security.clone()), service, cancel.clone()),
+        ));
         let mut opened = config.opened.clone();
         // Only a new single server delays its startup notification until the cluster is initialized. With several members,
         // that delay would deadlock a script that starts them sequentially.
@@ -202,22 +206,22 @@ impl Consensus {
         let (consensus, queue) = Self::start_raft(&config, peers, greeter, storage, cancel, rejoining.clone()).await?;
         cancel_on_error.disarm();
         let _ = started.set(consensus.clone());
-        tokio::spawn(consensus.clone().serve_reads(queue));
-        tokio::spawn(consensus.clone().watch_drained_flag());
-        tokio::spawn(consensus.clone().lead_as_last_resort());
-        tokio::spawn(consensus.clone().run_fast_failover());
-        tokio::spawn(consensus.clone().run_timers());
+        tokio::spawn(log_panic("reads", consensus.clone().serve_reads(queue)));
+        tokio::spawn(log_panic("drained flag", consensus.clone().watch_drained_flag()));
+        tokio::spawn(log_panic("last resort leader", consensus.clone().lead_as_last_resort()));
+        tokio::spawn(log_panic("fast failover", consensus.clone().run_fast_failover()));
+        tokio::spawn(log_panic("Raft timers", consensus.clone().run_timers()));
         if rejoining.load(Ordering::Acquire) {
-            tokio::spawn(consensus.clone().finish_rejoin(marker));
+            tokio::spawn(log_panic("rejoin", consensus.clone().finish_rejoin(marker)));
         } else if config.joined.is_none()
             && let Err(error) = consensus.initialize(&config).await
         {
             consensus.shutdown().await;
             return Err(error);
         }
-        tokio::spawn(consensus.clone().campaign_after_restart());
-        tokio::spawn(consensus.clone().run_greetings(detector));
-        tokio::spawn(consensus.clone().register(config, opened));
+        tokio::spawn(log_panic("campaign", consensus.clone().campaign_after_restart()));
+        tokio::spawn(log_panic("greetings", consensus.clone().run_greetings(detector)));
+        tokio::spawn(log_panic("registration", consensus.clone().register(config, opened)));
         Ok(consensus)
     }
 
@@ -253,21 +257,16 @@ impl Consensus {
             failure.clone(),
             cancel.clone(),
         );
-        tokio::spawn(monitor);
+        tokio::spawn(log_panic("Raft monitor", monitor));
         let failure_tx = failure.clone();
         tokio::spawn(async move {
             if let Ok(reason) = storage_failure.wait_for(Option::is_some).await {
                 failure_tx.send_replace(reason.as_ref().map(|reason| format!("storage failed: {reason}")));
             }
         });
-        tokio::spawn(stop_if_removed(
-            id,
-            peers.clone(),
-            snapshots.clone(),
-            leader.clone(),
-            failure.clone(),
-            cancel.clone(),
-        ));
+        let removal =
+            stop_if_removed(id, peers.clone(), snapshots.clone(), leader.clone(), failure.clone(), cancel.clone());
+        tokio::spawn(log_panic("removal monitor", removal));
         let forwarder = Forwarder::new(peers.clone(), published.clone());
         let inner = Inner {
             name: config.name.clone(),

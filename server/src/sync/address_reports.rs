@@ -10,6 +10,7 @@ use crate::sync::session::Sessions;
 use fairlead_proto::internal::v1::{ReportAddresses, command};
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::model::pool::MAX_REPORTED_ADDRESSES;
+use fairlead_proto::tasks::log_panic;
 use fairlead_proto::v1::{AddressObservation, AddressReport};
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -49,7 +50,7 @@ impl AddressReports {
         self.pending.insert(reports, Instant::now());
         let _ = self.wake.try_send(());
         if let Some(proposer) = self.unstarted.take() {
-            tokio::spawn(proposer.run());
+            tokio::spawn(log_panic("address reports", proposer.run()));
         }
     }
 }

@@ -4,6 +4,7 @@
 use crate::machine::Snapshot;
 use crate::sync::delta_cache::DeltaCache;
 use fairlead_proto::simulation::spawn_blocking;
+use fairlead_proto::tasks::output_or_log;
 use std::sync::Arc;
 use tokio::sync::{Notify, watch};
 use tokio_util::sync::CancellationToken;
@@ -48,7 +49,7 @@ async fn update_cache(next: Arc<Snapshot>, cache_tx: &watch::Sender<LatestCache>
         Some(cache) if cache.snapshot.state.revision() == next.state.revision() => return Some(()),
         Some(cache) => cache.advance(next),
         // This scans all Services and pods, so run it off the async worker threads.
-        None => spawn_blocking(move || DeltaCache::new(next)).await.ok()?,
+        None => output_or_log("delta cache", spawn_blocking(move || DeltaCache::new(next)).await)?,
     };
     cache_tx.send_replace(Some(Arc::new(cache)));
     Some(())

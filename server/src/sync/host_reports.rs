@@ -10,6 +10,7 @@ use crate::sync::rate_limit::RateLimit;
 use crate::sync::session::Sessions;
 use fairlead_proto::internal::v1::{ReportHost, command};
 use fairlead_proto::model::host;
+use fairlead_proto::tasks::log_panic;
 use fairlead_proto::v1::HostReport;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -64,7 +65,7 @@ impl HostReports {
 
     fn start(&mut self) {
         if let Some(proposer) = self.unstarted.take() {
-            tokio::spawn(proposer.run(self.latest.subscribe()));
+            tokio::spawn(log_panic("host reports", proposer.run(self.latest.subscribe())));
         }
     }
 }

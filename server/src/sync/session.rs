@@ -27,6 +27,7 @@ use crate::transport::grpc::stream::MessageSender;
 use failover::FailoverRequests;
 use fairlead_proto::internal::v1::{command, rejection};
 use fairlead_proto::simulation::spawn_blocking;
+use fairlead_proto::tasks::output_or_log;
 use fairlead_proto::trace;
 use fairlead_proto::v1::{
     AgentMessage, DataplaneAnswer, DataplaneQuery, Goodbye, Hello, PodStatusReport, ServerMessage, Welcome,
@@ -291,7 +292,7 @@ impl Session {
         } else {
             let (task_cache, node) = (cache.clone(), self.node.clone());
             // A full view scans all Services, so build it off the async worker threads.
-            spawn_blocking(move || delta::delta(&task_cache, &node, None)).await.ok()?
+            output_or_log("full view", spawn_blocking(move || delta::delta(&task_cache, &node, None)).await)?
         };
         let mut encoded = match encoded {
             Some(encoded) => encoded,

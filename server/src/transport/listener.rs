@@ -12,6 +12,7 @@ use crate::pki::revocation::{RevocationList, TrackedCertificate};
 use crate::transport::connection_limit::ConnectionLimit;
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::simulation::{self, Duplex};
+use fairlead_proto::tasks::log_panic;
 use rustls::ServerConfig;
 use std::io;
 use std::net::SocketAddr;
@@ -137,7 +138,7 @@ pub fn revocable_connections(
     revocations: Option<RevocationList>,
 ) -> ReceiverStream<Connection> {
     let (ready, receiver) = mpsc::channel(READY_QUEUE_SIZE);
-    tokio::spawn(accept(listener, security, revocations, ready));
+    tokio::spawn(log_panic("listener", accept(listener, security, revocations, ready)));
     ReceiverStream::new(receiver)
 }
 

@@ -14,6 +14,7 @@ use crate::runtime::time::now_ms;
 use fairlead_proto::internal::v1::{Put, command, rejection::Code};
 use fairlead_proto::model::Key;
 use fairlead_proto::simulation::spawn_blocking;
+use fairlead_proto::tasks::output_or_log;
 use fairlead_proto::v1::Kind;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -49,7 +50,7 @@ pub(crate) async fn run(consensus: Consensus, proposer: Proposer, cancel: Cancel
             let puts = tracker.plan_writes(&snapshot, i64::try_from(now_ms() / 1000).unwrap_or(i64::MAX));
             (tracker, puts)
         });
-        let (returned, puts) = round.await.unwrap_or_default();
+        let (returned, puts) = output_or_log("workload status", round.await).unwrap_or_default();
         tracker = returned;
         let writes = futures::future::join_all(puts.into_iter().map(|put| write(&proposer, put)));
         let failed = cancel.run_until_cancelled(writes).await.unwrap_or_default();

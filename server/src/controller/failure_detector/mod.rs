@@ -22,6 +22,7 @@ use crate::sync::expiry;
 use crate::sync::node_progress::ProgressTable;
 use check::{Check, CheckResult};
 use detector::{Decision, Detector, Expiry};
+use fairlead_proto::tasks::output_or_log;
 use own_host::OwnHost;
 use record::{Cause, NodeFacts};
 use std::sync::Arc;
@@ -77,7 +78,9 @@ impl FailureDetection {
                 () = cancel.cancelled() => return,
                 _ = tick.tick() => None,
                 Some(()) = async { self.checker.as_ref()?.sessions.suspicions.received.pushed().await; Some(()) } => None,
-                Some(finished) = async { leadership.as_mut()?.tasks.join_next().await } => finished.ok(),
+                Some(finished) = async { leadership.as_mut()?.tasks.join_next().await } => {
+                    output_or_log("failure detection", finished)
+                }
             };
             if !self.consensus.is_leader() {
                 if leadership.take().is_some() {
@@ -103,8 +106,10 @@ impl FailureDetection {
     fn evaluate(&self, leadership: &mut Leadership, first: Option<Finished>, server: &str, now: Instant) {
         let Leadership { detector, own_host, tasks, .. } = leadership;
         // Collected before the state is read, so that the state includes the expiries that have ended.
-        let finished: Vec<Finished> =
-            first.into_iter().chain(std::iter::from_fn(|| tasks.try_join_next()).flatten()).collect();
+        let mut finished = Vec::from_iter(first);
+        while let Some(joined) = tasks.try_join_next() {
+            finished.extend(output_or_log("failure detection", joined));
+        }
         let has_peers = self.consensus.is_leader_with_quorum(PEER_WINDOW) && self.consensus.members().len() > 1;
         detector.observe(now, self.node_facts(server, own_host), has_peers);
         for task in finished {
