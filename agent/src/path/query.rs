@@ -8,7 +8,7 @@ use super::prober::{FRESH, Prober};
 use super::selection::Selector;
 use super::target::{Key, Plan, Scope, Target};
 use super::verdict::{Fault, Finding, Verdict};
-use fairlead_proto::v1::{PathAnswer, PathOutcome, PathQuery, PathResult};
+use fairlead_proto::v1::{PathAnswer, PathOutcome, PathQuery, PathResult, UntestedReason};
 use fairlead_proto::view::NamespacedName;
 use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, Shared, join_all};
@@ -247,6 +247,7 @@ fn unserved(name: &NamespacedName, this_node: &str) -> PathResult {
         service: name.to_string(),
         node: this_node.to_owned(),
         message: "the node serves no address of this Service".to_owned(),
+        untested_reason: UntestedReason::Other.into(),
         ..PathResult::default()
     }
 }

@@ -8,7 +8,7 @@ use crate::packet::Mac;
 use crate::plan::service::{PortPlan, Protocol, plan_ports};
 use crate::plan::{Family, NodeFacts};
 use fairlead_proto::model::{annotations, assignment};
-use fairlead_proto::v1::{AddressAssignment, NodeItem, PathKind, PathOutcome, PathResult, ServiceItem};
+use fairlead_proto::v1::{AddressAssignment, NodeItem, PathKind, PathOutcome, PathResult, ServiceItem, UntestedReason};
 use fairlead_proto::view::{NamespacedName, ServiceView};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
@@ -105,6 +105,9 @@ impl Scope {
 impl Key {
     /// Returns the result of a test of this path, as answers and reports have it.
     pub fn result(&self, this_node: &str, outcome: PathOutcome, message: &str) -> PathResult {
+        // Clients read the message of an untested path only if it has no reason.
+        let untested_reason =
+            if outcome == PathOutcome::NotTested { UntestedReason::Other } else { UntestedReason::Unspecified };
         PathResult {
             service: self.service.to_string(),
             kind: self.kind.into(),
@@ -112,12 +115,17 @@ impl Key {
             node: self.scope.node().unwrap_or(this_node).to_owned(),
             outcome: outcome.into(),
             message: message.to_owned(),
+            untested_reason: untested_reason.into(),
         }
     }
 
     /// Returns the result for this path if `obstacle` keeps it from being probed.
     pub fn obstructed(&self, this_node: &str, obstacle: Obstacle) -> PathResult {
-        self.result(this_node, PathOutcome::NotTested, &obstacle.to_string())
+        let mut result = self.result(this_node, PathOutcome::NotTested, &obstacle.to_string());
+        if obstacle == Obstacle::NotTcp {
+            result.set_untested_reason(UntestedReason::Protocol);
+        }
+        result
     }
 }
 
@@ -394,5 +402,17 @@ mod tests {
             let described = describe(&item, &Scope::Peer("n2".into()));
             assert!(described[1].contains(reason), "{described:?}");
         }
+    }
+
+    #[test]
+    fn untested_result_has_a_reason_and_keeps_the_released_words() {
+        let service = NamespacedName::new("default", "web");
+        let key =
+            Key { scope: Scope::Own, service, kind: PathKind::ClusterIp, address: "10.96.0.9:53".parse().unwrap() };
+        let udp = key.obstructed("n1", Obstacle::NotTcp);
+        assert_eq!(udp.untested_reason(), UntestedReason::Protocol);
+        assert!(udp.message.contains("only TCP"));
+        assert_eq!(key.obstructed("n1", Obstacle::NoEndpoints).untested_reason(), UntestedReason::Other);
+        assert_eq!(key.result("n1", PathOutcome::Passed, "").untested_reason(), UntestedReason::Unspecified);
     }
 }

@@ -50,6 +50,7 @@ fn path_answer(outcome: PathOutcome) -> PathAnswer {
         node: "n1".into(),
         outcome: outcome.into(),
         message: "connections time out".into(),
+        ..PathResult::default()
     };
     PathAnswer { results: vec![result], left_out: 0 }
 }

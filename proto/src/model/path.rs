@@ -26,6 +26,7 @@ pub fn normalize_report(report: &PathReport, observer: &str) -> PathReport {
         node: single_line(&result.node, MAX_TEXT),
         outcome: result.outcome().into(),
         message: single_line(&result.message, MAX_TEXT),
+        untested_reason: result.untested_reason,
     };
     PathReport {
         node: single_line(&report.node, MAX_TEXT),

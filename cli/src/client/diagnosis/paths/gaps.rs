@@ -2,7 +2,9 @@
 //! the nodes do not mention is reported too.
 
 use super::{PathTests, Probe, carries_traffic, group, service_path};
-use fairlead_proto::v1::{NodeProgress, PathKind, PathOutcome, Service, ServicePort, ServiceSpec};
+use fairlead_proto::v1::{
+    NodeProgress, PathKind, PathOutcome, PathResult, Service, ServicePort, ServiceSpec, UntestedReason,
+};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
@@ -60,9 +62,9 @@ fn declined(probes: &[Probe], spec: &ServiceSpec) -> Vec<String> {
         .filter(|probe| probe.result.outcome() != PathOutcome::NotTested)
         .map(|probe| (&probe.result.address, &probe.result.node))
         .collect();
-    // A result has no protocol, only its message tells. Other protocols get one line for all their addresses.
+    // Other protocols get one line for all their addresses.
     let has_other_protocol = !spec.ports.iter().all(is_tcp);
-    let is_other_protocol = |probe: &Probe| has_other_protocol && probe.result.message.contains("only TCP");
+    let is_other_protocol = |probe: &Probe| has_other_protocol && is_declined_for_protocol(&probe.result);
     let is_partial = |probe: &Probe| probe.passed() && !probe.result.message.is_empty();
     let untested = probes.iter().filter(|probe| {
         is_partial(probe)
@@ -75,6 +77,20 @@ fn declined(probes: &[Probe], spec: &ServiceSpec) -> Vec<String> {
     };
     let groups = group(untested.map(|probe| ((key(probe), &probe.result.message), probe.result.node.as_str())));
     groups.into_iter().map(|((destination, reason), names)| format!("{destination} on {names}: {reason}")).collect()
+}
+
+/// Returns whether a node did not test a path because its port is not TCP.
+fn is_declined_for_protocol(result: &PathResult) -> bool {
+    // The number is compared, because the getter also returns `Unspecified` for a reason of a later release.
+    if result.untested_reason == i32::from(UntestedReason::Unspecified) {
+        return old_result_names_protocol(&result.message);
+    }
+    result.untested_reason() == UntestedReason::Protocol
+}
+
+/// A result has no reason if its agent, or any server on its way, is of 0.3.0 or older.
+fn old_result_names_protocol(message: &str) -> bool {
+    message.contains("only TCP")
 }
 
 /// Describes the ClusterIPs and NodePorts that have no result on some node.

@@ -5,14 +5,14 @@ use crate::client::diagnosis::findings::{Level, any_wrong};
 use fairlead_proto::manifest;
 use fairlead_proto::v1::PathKind::{ClusterIp, LoadBalancer, NodePort};
 use fairlead_proto::v1::PathOutcome::{EndpointsFailed, NotTested, Passed, PathFailed};
-use fairlead_proto::v1::{AddressAssignment, DataplaneAnswer, PathAnswer};
+use fairlead_proto::v1::{AddressAssignment, DataplaneAnswer, PathAnswer, UntestedReason};
 use serde_json::{Value, json};
 
 /// Returns a result for `shop/web` at the `address` that `node` translates.
 pub fn result(kind: PathKind, address: &str, node: &str, outcome: PathOutcome) -> PathResult {
     let message = if outcome == Passed { "" } else { "the cause" }.into();
     let (service, address, node) = ("shop/web".into(), address.into(), node.into());
-    PathResult { service, kind: kind.into(), address, node, outcome: outcome.into(), message }
+    PathResult { service, kind: kind.into(), address, node, outcome: outcome.into(), message, untested_reason: 0 }
 }
 
 /// Returns the response of `sender`.
@@ -184,4 +184,28 @@ fn output_is_bounded_and_counts_the_services_left_out() {
     let text = render(&tests.evaluate_cluster(&[&service(json!({}))], &nodes));
     assert!(text.lines().count() < 100 && text.contains("195 more node(s)") && text.contains("27 more"), "{text}");
     assert!(text.contains("the sample left out 1 of 1 Service(s)"), "{text}");
+}
+
+/// Returns whether `why` lists a node's result for a UDP port, which the line about the protocol should replace.
+fn lists_udp_result(untested_reason: i32, message: &str) -> bool {
+    let world = World::with(|world| {
+        let ports = json!([{"port": 80, "protocol": "TCP", "nodePort": 30080}, {"port": 53, "protocol": "UDP"}]);
+        world.service = service(json!({"ports": ports}));
+        let untested = result(ClusterIp, "10.96.0.9:53", "n1", NotTested);
+        world.results(0).push(PathResult { untested_reason, message: message.into(), ..untested });
+    });
+    render(&world.why()).contains("10.96.0.9:53 on n1")
+}
+
+#[test]
+fn other_protocol_is_recognized_by_its_reason() {
+    assert!(!lists_udp_result(UntestedReason::Protocol.into(), "other words"));
+    assert!(lists_udp_result(UntestedReason::Other.into(), "only TCP Fast Open failed"));
+    assert!(lists_udp_result(99, "only TCP Fast Open failed"));
+}
+
+#[test]
+fn other_protocol_without_a_reason_is_recognized_by_the_released_words() {
+    assert!(!lists_udp_result(0, "only TCP ports can be probed"));
+    assert!(lists_udp_result(0, "other words"));
 }
