@@ -302,6 +302,7 @@ pub fn own_status(consensus: &Consensus, nodes: &Nodes) -> MemberStatus {
         commit: fairlead_proto::build_info::commit().to_owned(),
         free_bytes: consensus.free_bytes().unwrap_or(0),
         alarms: nodes.own.list(),
+        alarm_names: nodes.own.names().into_iter().map(str::to_owned).collect(),
         https_address: nodes.addresses.https.clone(),
         metrics_address: nodes.addresses.metrics.clone(),
         dns_address: nodes.addresses.dns.clone(),
