@@ -7,7 +7,7 @@ mod rejection;
 mod unverified;
 mod validity;
 
-pub use rejection::is_certificate_rejection;
+pub use rejection::{is_ca_mismatch, is_certificate_rejection};
 pub use unverified::unverified_client_config;
 pub use validity::Validity;
 
@@ -176,12 +176,8 @@ impl ServerCertVerifier for PinnedCaVerifier {
     ) -> Result<ServerCertVerified, rustls::Error> {
         let pinned_ca =
             intermediates.iter().find(|certificate| sha256(certificate) == self.ca_sha256).ok_or_else(|| {
-                rustls::Error::General(format!(
-                    "the server's CA does not match the token ({}…), so nothing was sent to it; check that the \
-                     address is the --listen-grpc port of the right cluster and that the connection is not being \
-                     intercepted",
-                    &hex(&self.ca_sha256)[..12]
-                ))
+                let mismatch = rejection::CaMismatch(hex(&self.ca_sha256)[..12].to_owned());
+                rustls::Error::Other(rustls::OtherError(Arc::new(mismatch)))
             })?;
         let mut roots = RootCertStore::empty();
         roots.add(pinned_ca.clone().into_owned())?;

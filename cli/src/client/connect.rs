@@ -360,9 +360,8 @@ impl ServerPool {
             let result = match self.try_server(index, deadline, call).await {
                 Attempt::Success(result) => Ok(result),
                 Attempt::Rejected(status) => Err(status.message().to_owned()),
-                Attempt::Retryable(message) | Attempt::Unreachable(message) | Attempt::OutcomeUnknown(message) => {
-                    Err(message)
-                }
+                Attempt::Retryable(message) => Err(message),
+                Attempt::Unreachable(error) | Attempt::OutcomeUnknown(error) => Err(error.message),
             };
             (address, result)
         });

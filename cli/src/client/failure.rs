@@ -6,6 +6,7 @@
 
 use crate::console::escape_line;
 use fairlead_proto::error_chain::root_cause;
+use fairlead_proto::tls;
 use fairlead_proto::v1::Problem;
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,8 +18,11 @@ pub const EXIT_UNKNOWN_OUTCOME: u8 = 3;
 /// Exit code for a check or comparison that could not run.
 pub const EXIT_NOT_RUN: u8 = 2;
 
-/// Part of every message about a client certificate that a server refused, including those of `fairlead_proto::tls`.
-pub const CERTIFICATE_REJECTED: &str = "the client certificate was rejected";
+/// The start of the message of an error that the CLI detected itself.
+const ERROR_PREFIX: &str = "error: ";
+
+/// The start of most messages about a connection that could not be established.
+pub const CONNECT_PREFIX: &str = "Unable to connect to the server: ";
 
 /// Maximum number of kinds that the summary of unserved kinds names.
 const MAX_SUMMARY_KINDS: usize = 30;
@@ -33,7 +37,7 @@ pub enum Failure {
     /// The write may or may not have been executed. The message includes its request ID.
     UnknownOutcome(String),
     /// No server was available. The message is printed without a prefix.
-    Connection(String),
+    Connection(ConnectionError),
     /// An error detected by the CLI itself, such as bad usage, an unreadable file or a timeout. It is printed with the
     /// prefix `error:`.
     Local(String),
@@ -49,7 +53,49 @@ pub enum Failure {
     Silent,
 }
 
+/// Why no server was available.
+#[derive(Clone, Debug, Default, PartialEq)]
+pub struct ConnectionError {
+    pub cause: ConnectionCause,
+    pub message: String,
+}
+
+/// The causes of a failed connection that commands tell apart.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum ConnectionCause {
+    /// The server rejected the client certificate in the TLS handshake.
+    CertificateRejected,
+    /// The server does not have the CA of the join token.
+    CaMismatch,
+    #[default]
+    Other,
+}
+
+impl ConnectionCause {
+    /// Finds the cause of a transport error, or of a status that one has led to.
+    pub fn of(error: &(dyn std::error::Error + 'static)) -> Self {
+        if tls::is_certificate_rejection(error) {
+            Self::CertificateRejected
+        } else if tls::is_ca_mismatch(error) {
+            Self::CaMismatch
+        } else {
+            Self::Other
+        }
+    }
+}
+
+impl From<String> for ConnectionError {
+    fn from(message: String) -> Self {
+        Self { cause: ConnectionCause::Other, message }
+    }
+}
+
 impl Failure {
+    /// Creates a [`Failure::Connection`] without a particular cause.
+    pub fn connection(message: impl Into<String>) -> Self {
+        Self::Connection(ConnectionError::from(message.into()))
+    }
+
     /// Creates a [`Failure::Local`].
     pub fn local(message: impl Into<String>) -> Self {
         Self::Local(message.into())
@@ -86,7 +132,7 @@ impl Failure {
     pub fn is_unauthorized(&self) -> bool {
         match self {
             Self::Server(problem) => problem.reason == "Unauthorized",
-            Self::Connection(message) => message.contains(CERTIFICATE_REJECTED),
+            Self::Connection(error) => error.cause == ConnectionCause::CertificateRejected,
             _ => false,
         }
     }
@@ -139,6 +185,11 @@ impl Failure {
         }
     }
 
+    /// Like [`Self::text`], for a caller that adds a prefix of its own.
+    pub fn text_without_prefix(&self) -> String {
+        self.text().trim_start_matches(ERROR_PREFIX).to_owned()
+    }
+
     /// Formats the failure as kubectl does in a list of several errors.
     fn list_entry(&self) -> String {
         match self {
@@ -146,13 +197,14 @@ impl Failure {
             Self::RejectedAfterUnknown(problem, detail) => {
                 format!("{}\nerror: the outcome is unknown: {detail}", format_server_error(problem))
             }
-            Self::UnknownOutcome(message) => format!("error: the outcome is unknown: {message}"),
-            Self::Local(message) => format!("error: {message}"),
-            Self::Connection(text) | Self::Plain(text) => text.clone(),
+            Self::UnknownOutcome(message) => format!("{ERROR_PREFIX}the outcome is unknown: {message}"),
+            Self::Local(message) => format!("{ERROR_PREFIX}{message}"),
+            Self::Connection(error) => error.message.clone(),
+            Self::Plain(text) => text.clone(),
             Self::Unserved(_) => Self::Multiple(vec![self.clone()]).list_entry(),
             Self::Multiple(failures) => {
                 let others = failures.iter().filter(|failure| !matches!(failure, Self::Unserved(_) | Self::Silent));
-                let summary = summarize_unserved(failures).map(|summary| format!("error: {summary}"));
+                let summary = summarize_unserved(failures).map(|summary| format!("{ERROR_PREFIX}{summary}"));
                 others.map(Self::list_entry).chain(summary).collect::<Vec<_>>().join("\n")
             }
             Self::NotRun(cause) => cause.list_entry(),
@@ -308,9 +360,16 @@ mod tests {
         let unknown = Failure::UnknownOutcome("no answer".into());
         assert_eq!(unknown.text(), "error: the outcome is unknown: no answer");
         assert_eq!(Failure::Multiple(vec![Failure::local("x"), unknown]).exit_code(), EXIT_UNKNOWN_OUTCOME);
-        assert_eq!(Failure::Connection("gone".into()).exit_code(), 1);
-        let not_run = Failure::NotRun(Box::new(Failure::Connection("gone".into())));
+        assert_eq!(Failure::connection("gone").exit_code(), 1);
+        let not_run = Failure::NotRun(Box::new(Failure::connection("gone")));
         assert_eq!((not_run.exit_code(), not_run.text().as_str()), (EXIT_NOT_RUN, "gone"));
         assert!(Failure::combine(Vec::new()).is_ok());
+    }
+
+    #[test]
+    fn rejected_certificate_is_recognized_by_its_cause() {
+        let rejected = ConnectionError { cause: ConnectionCause::CertificateRejected, message: "other words".into() };
+        assert!(Failure::Connection(rejected).is_unauthorized());
+        assert!(!Failure::connection("a server's peer says: the client certificate was rejected").is_unauthorized());
     }
 }

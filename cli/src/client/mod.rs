@@ -302,7 +302,7 @@ async fn dispatch(global: &GlobalOptions, verb: Verb, command_tree: fn() -> Comm
 /// Fails if the file cannot be written.
 pub fn write_client_config(path: &Path, servers: &[String]) -> anyhow::Result<()> {
     config::write_value(path, &config::dev_config(servers))
-        .map_err(|failure| anyhow::anyhow!(failure.text().trim_start_matches("error: ").to_owned()))
+        .map_err(|failure| anyhow::anyhow!(failure.text_without_prefix()))
 }
 
 /// Writes a kubeconfig with which kubectl connects in plaintext to the REST API at `address`.
@@ -313,5 +313,5 @@ pub fn write_kubeconfig(path: &Path, address: SocketAddr) -> anyhow::Result<()> 
     let namespace = fairlead_proto::model::DEFAULT_NAMESPACE.to_owned();
     let target = Target { servers: Vec::new(), namespace, namespace_given: false, credentials: None, token: None };
     config::write_value(path, &config::kubeconfig(&format!("http://{address}"), &target))
-        .map_err(|failure| anyhow::anyhow!(failure.text().trim_start_matches("error: ").to_owned()))
+        .map_err(|failure| anyhow::anyhow!(failure.text_without_prefix()))
 }

@@ -5,10 +5,10 @@
 //! - Once an attempt may have been executed, the outcome is reported as unknown unless a later response settles it.
 
 use crate::client::connect::{CONNECT_TIMEOUT, InterceptedChannel, NO_TIMEOUT, ServerPool};
-use crate::client::failure::{self, CERTIFICATE_REJECTED, Failure};
+use crate::client::failure::{self, CONNECT_PREFIX, ConnectionCause, ConnectionError, Failure};
 use crate::client::known_servers::Server;
 use crate::client::member_cache::Membership;
-use fairlead_proto::error_chain::root_cause;
+use fairlead_proto::error_chain::{chain, root_cause};
 use fairlead_proto::tls::SERVER_NAME;
 use fairlead_proto::v1::access_client::AccessClient;
 use fairlead_proto::v1::{CanIRequest, RequestId};
@@ -16,6 +16,7 @@ use fairlead_server::api::guard::IDEMPOTENCY_KEY_HEADER;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use std::collections::BTreeSet;
+use std::io;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -35,8 +36,6 @@ const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(1);
 /// Minimum time that must remain to start another attempt. A shorter one would likely time out with an unknown outcome.
 const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(100);
-/// Text in the TLS error when the server rejects the client certificate.
-const TLS_ALERT_MESSAGE: &str = "received fatal alert";
 /// How long to wait for the response to a read before also sending it to the next server, in case the first one hangs.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
 
@@ -83,9 +82,9 @@ pub(super) enum Attempt<A> {
     /// The request was not executed, and a retry may succeed.
     Retryable(String),
     /// No connection could be established, so the request was not executed.
-    Unreachable(String),
+    Unreachable(ConnectionError),
     /// The request may or may not have been executed.
-    OutcomeUnknown(String),
+    OutcomeUnknown(ConnectionError),
 }
 
 impl ServerPool {
@@ -102,7 +101,7 @@ impl ServerPool {
         let started = Instant::now();
         let deadline = started + self.request_timeout;
         let (mut unknown_outcome, mut last_error, mut connected, mut has_server_error) =
-            (None, String::new(), false, false);
+            (None, ConnectionError::default(), false, false);
         let start_attempt = async |index| {
             self.try_server(index, deadline, async |intercepted| call(intercepted, request.clone()).await).await
         };
@@ -130,18 +129,20 @@ impl ServerPool {
                 Attempt::Rejected(status) => {
                     return Err(rejection_failure(&status, unknown_outcome, &kind));
                 }
-                Attempt::Retryable(message) => (last_error, connected, has_server_error) = (message, true, true),
+                Attempt::Retryable(message) => (last_error, connected, has_server_error) = (message.into(), true, true),
                 // A server's error is more informative than a connection failure or a timeout, so do not overwrite it.
-                Attempt::Unreachable(message) if !connected && (is_configured(index) || last_error.is_empty()) => {
-                    last_error = message;
+                Attempt::Unreachable(error)
+                    if !connected && (is_configured(index) || last_error.message.is_empty()) =>
+                {
+                    last_error = error;
                 }
                 Attempt::Unreachable(_) => {}
-                Attempt::OutcomeUnknown(message) => {
+                Attempt::OutcomeUnknown(error) => {
                     if !has_server_error {
-                        last_error.clone_from(&message);
+                        last_error.clone_from(&error);
                     }
                     connected = true;
-                    unknown_outcome = Some(message);
+                    unknown_outcome = Some(error.message);
                 }
             }
             self.switch_to_next_server();
@@ -190,17 +191,15 @@ impl ServerPool {
         call: impl AsyncFn(InterceptedChannel) -> Result<Response<A>, Status>,
     ) -> Attempt<A> {
         let Some(server) = self.known.get(index) else {
-            return Attempt::Unreachable("Unable to connect to the server: no server address is configured".to_owned());
+            return Attempt::Unreachable(format!("{CONNECT_PREFIX}no server address is configured").into());
         };
         let address = &server.address;
         let remaining = deadline.saturating_duration_since(Instant::now());
         let channel = match timeout(remaining, self.channel(&server)).await {
             Ok(Ok(channel)) => channel,
-            Ok(Err(message)) => return Attempt::Unreachable(message),
+            Ok(Err(error)) => return Attempt::Unreachable(error),
             Err(_) => {
-                return Attempt::Unreachable(format!(
-                    "Unable to connect to the server: timed out connecting to {address}"
-                ));
+                return Attempt::Unreachable(format!("{CONNECT_PREFIX}timed out connecting to {address}").into());
             }
         };
         let remaining = deadline.saturating_duration_since(Instant::now());
@@ -214,10 +213,8 @@ impl ServerPool {
             }
             Ok(Err(status)) => status,
             Err(_) => {
-                return Attempt::OutcomeUnknown(format!(
-                    "No response from the server {address} within {:.1?}",
-                    attempt_timeout
-                ));
+                let message = format!("No response from the server {address} within {attempt_timeout:.1?}");
+                return Attempt::OutcomeUnknown(message.into());
             }
         };
         let headers = status.metadata().clone();
@@ -229,14 +226,12 @@ impl ServerPool {
     async fn classify_error<A>(&self, server: &Server, status: Status) -> Attempt<A> {
         let address = &server.address;
         let problem = failure::problem_from_status(&status);
-        if status.details().is_empty() && failure::describe_status(&status).contains(TLS_ALERT_MESSAGE) {
+        if is_tls_alert(&status) {
             // With TLS 1.3, the rejection arrives after the client has finished its handshake. The server read no
             // request.
             server.disconnect().await;
-            return Attempt::Unreachable(format!(
-                "Unable to connect to the server: {address}: {CERTIFICATE_REJECTED} ({})",
-                failure::describe_status(&status)
-            ));
+            let detail = format!("({})", failure::describe_status(&status));
+            return Attempt::Unreachable(certificate_rejected(address, &detail));
         }
         if failure::decode_problem(&status).is_none() {
             // Errors from the API carry details. Without them, the connection broke or a proxy responded.
@@ -249,15 +244,17 @@ impl ServerPool {
                     } else {
                         "; if the server uses TLS, connect without --insecure"
                     };
-                    Attempt::OutcomeUnknown(format!(
+                    let message = format!(
                         "Lost the connection to the server {address} before it responded ({}){hint}",
                         failure::describe_status(&status)
-                    ))
+                    );
+                    // A channel reconnects by itself, so this can also be the error of a handshake.
+                    Attempt::OutcomeUnknown(ConnectionError { cause: ConnectionCause::of(&status), message })
                 }
                 _ => Attempt::Rejected(status),
             }
         } else if problem.unknown_outcome {
-            Attempt::OutcomeUnknown(format!("the server {address} reported: {}", problem.message))
+            Attempt::OutcomeUnknown(format!("the server {address} reported: {}", problem.message).into())
         } else if matches!(status.code(), Code::Unavailable | Code::DeadlineExceeded)
             || problem.reason == "TooManyRequests"
         {
@@ -268,13 +265,13 @@ impl ServerPool {
     }
 
     /// Returns the cached connection to a server, connecting if there is none.
-    async fn channel(&self, server: &Server) -> Result<Channel, String> {
+    async fn channel(&self, server: &Server) -> Result<Channel, ConnectionError> {
         let address = &server.address;
         let mut slot = server.channel.lock().await;
         if let Some(channel) = slot.as_ref() {
             return Ok(channel.clone());
         }
-        let connect_error = |message: String| format!("Unable to connect to the server: {address}: {message}");
+        let connect_error = |message: String| ConnectionError::from(format!("{CONNECT_PREFIX}{address}: {message}"));
         let endpoint = Endpoint::from_shared(format!("http://{address}"))
             .and_then(|endpoint| endpoint.user_agent(concat!("fairlead/", env!("CARGO_PKG_VERSION"))))
             .map_err(|error| connect_error(error.to_string()))?
@@ -283,21 +280,22 @@ impl ServerPool {
             .http2_keep_alive_interval(Duration::from_secs(10))
             .keep_alive_timeout(Duration::from_secs(5));
         let channel = self.transport.connect(endpoint, SERVER_NAME).await.map_err(|error| {
-            let cause = root_cause(&error);
-            if cause.contains("refused") {
-                format!("The connection to the server {address} was refused - did you specify the right host or port?")
-            } else {
-                connect_error(cause)
+            if is_refused(&error) {
+                let question = "did you specify the right host or port?";
+                return ConnectionError::from(format!(
+                    "The connection to the server {address} was refused - {question}"
+                ));
             }
+            ConnectionError { cause: ConnectionCause::of(&error), ..connect_error(root_cause(&error)) }
         })?;
         if let Some(expired_at) = self.certificate_expired_at
             && !accepts_certificate(&channel).await
         {
-            return Err(connect_error(format!(
-                "{CERTIFICATE_REJECTED} because it expired at {expired_at}; ask an administrator to \
-                     issue a new one with `fairlead user create`, or use the current admin.yaml from a server's \
-                     data directory"
-            )));
+            let detail = format!(
+                "because it expired at {expired_at}; ask an administrator to issue a new one with `fairlead user \
+                 create`, or use the current admin.yaml from a server's data directory"
+            );
+            return Err(certificate_rejected(address, &detail));
         }
         if let Some(required) = &server.required_cluster_id
             && self.cluster_id_of(&channel).await.as_ref() != Some(required)
@@ -314,6 +312,24 @@ impl ServerPool {
         let response = timeout(CONNECT_TIMEOUT, client.can_i(CanIRequest::default())).await.ok()?.ok()?;
         Some(Membership::from_headers(response.metadata())?.cluster_id)
     }
+}
+
+fn certificate_rejected(address: &str, detail: &str) -> ConnectionError {
+    let message = format!("{CONNECT_PREFIX}{address}: the client certificate was rejected {detail}");
+    ConnectionError { cause: ConnectionCause::CertificateRejected, message }
+}
+
+/// Returns true if nothing listens on the port that a connection was opened to.
+fn is_refused(error: &tonic::transport::Error) -> bool {
+    let mut io_errors = chain(error).filter_map(|cause| cause.downcast_ref::<io::Error>());
+    io_errors.any(|cause| cause.kind() == io::ErrorKind::ConnectionRefused)
+}
+
+/// Returns true if a TLS alert ended an established connection.
+///
+/// This has to read rustls' text, because h2 keeps only the kind and the text of an I/O error.
+fn is_tls_alert(status: &Status) -> bool {
+    status.details().is_empty() && failure::describe_status(status).contains("received fatal alert")
 }
 
 /// Returns true if the server accepts the client certificate. Any API response to a harmless request proves that.

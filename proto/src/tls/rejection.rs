@@ -30,9 +30,29 @@ struct Rejection {
 /// client certificate.
 #[must_use]
 pub fn is_certificate_rejection(error: &(dyn Error + 'static)) -> bool {
+    has_cause::<Rejection>(error)
+}
+
+/// The server's chain lacks the CA whose hash is in the join token. It holds the start of that hash.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error(
+    "unexpected error: the server's CA does not match the token ({0}…), so nothing was sent to it; check that the \
+     address is the --listen-grpc port of the right cluster and that the connection is not being intercepted"
+)]
+pub(super) struct CaMismatch(pub String);
+
+/// Returns whether `error`, from [`Transport::connect`](super::Transport::connect), means that the server does not have
+/// the CA of the [join token](super::pinned_config).
+#[must_use]
+pub fn is_ca_mismatch(error: &(dyn Error + 'static)) -> bool {
+    has_cause::<CaMismatch>(error)
+}
+
+/// Returns whether one of the I/O errors among the causes of `error` wraps a `T`, as [`explain`] leaves it.
+fn has_cause<T: Error + 'static>(error: &(dyn Error + 'static)) -> bool {
     crate::error_chain::chain(error)
         .filter_map(|error| error.downcast_ref::<io::Error>()?.get_ref())
-        .any(|inner| inner.is::<Rejection>())
+        .any(|inner| inner.is::<T>())
 }
 
 /// Replaces a certificate error of a connection that used `config` with an explanation. Returns other errors unchanged.
@@ -40,6 +60,7 @@ pub(super) fn explain(error: io::Error, config: &ClientConfig) -> io::Error {
     let explained = match error.get_ref().and_then(|inner| inner.downcast_ref::<rustls::Error>()) {
         Some(rustls::Error::AlertReceived(alert)) => rejection(*alert, config).map(io::Error::other),
         Some(rustls::Error::InvalidCertificate(problem)) => server_problem(problem).map(io::Error::other),
+        Some(rustls::Error::Other(other)) => other.0.downcast_ref::<CaMismatch>().cloned().map(io::Error::other),
         _ => None,
     };
     explained.unwrap_or(error)
@@ -114,5 +135,37 @@ mod tests {
         assert!(cause_at(59).starts_with("it is not valid until 1970-01-01T00:01:00Z"));
         assert!(cause_at(90).ends_with(CHECK_CLOCKS));
         assert_eq!(cause(AlertDescription::InternalError, validity, 90), None);
+    }
+
+    #[test]
+    fn ca_mismatch_is_recognized_by_its_type() {
+        let token = crate::token::JoinToken { id: "a".into(), secret: "b".into(), ca_sha256: [0; 32] };
+        let config = crate::tls::pinned_config(&token).unwrap();
+        let mismatch = CaMismatch("0123".into());
+        let explained = |error: rustls::Error| explain(io::Error::new(io::ErrorKind::InvalidData, error), &config);
+        let typed = explained(rustls::Error::Other(rustls::OtherError(std::sync::Arc::new(mismatch.clone()))));
+        assert!(is_ca_mismatch(&typed) && !is_certificate_rejection(&typed));
+        assert_eq!(typed.to_string(), mismatch.to_string());
+        assert!(!is_ca_mismatch(&explained(rustls::Error::General(mismatch.to_string()))));
+    }
+
+    #[tokio::test]
+    async fn handshake_with_a_server_of_another_ca_is_a_ca_mismatch() {
+        use crate::tls::{SERVER_NAME, Transport, pinned_config, provider};
+        let identity = rcgen::generate_simple_self_signed([SERVER_NAME.to_owned()]).unwrap();
+        let key = rustls::pki_types::PrivateKeyDer::Pkcs8(identity.signing_key.serialize_der().into());
+        let server = rustls::ServerConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
+        let server = server.unwrap().with_no_client_auth().with_single_cert(vec![identity.cert.der().clone()], key);
+        let acceptor = tokio_rustls::TlsAcceptor::from(std::sync::Arc::new(server.unwrap()));
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let endpoint = tonic::transport::Endpoint::from_shared(format!("http://{}", listener.local_addr().unwrap()));
+        tokio::spawn(async move { acceptor.accept(listener.accept().await.unwrap().0).await });
+
+        let token = crate::token::JoinToken { id: "a".into(), secret: "b".into(), ca_sha256: [0; 32] };
+        let transport = Transport::tls(pinned_config(&token).unwrap());
+        let error = transport.connect(endpoint.unwrap(), SERVER_NAME).await.unwrap_err();
+        assert!(is_ca_mismatch(&error), "{error:?}");
+        let message = crate::error_chain::root_cause(&error);
+        assert!(message.contains("the server's CA does not match the token (000000000000…)"), "{message}");
     }
 }

@@ -10,7 +10,7 @@ use super::{HostArgs, addresses, preflight, request_error};
 use crate::client::config::parse_address;
 use crate::client::connect::ServerPool;
 use crate::client::diagnosis::check::host::ClockSkew;
-use crate::client::failure::Failure;
+use crate::client::failure::{ConnectionCause, Failure};
 use crate::client::retry::RequestKind;
 use crate::client::verbs::token::JoinRole;
 use crate::options::join_token::AddressedToken;
@@ -189,10 +189,17 @@ fn request(name: &str, address: IpAddr, is_server: bool) -> PreflightRequest {
 /// Sends a request to servers that have the token's CA.
 async fn ask(servers: &[String], token: &JoinToken, request: PreflightRequest) -> anyhow::Result<PreflightResponse> {
     let result = send(&pinned_pool(servers, token, REQUEST_TIMEOUT)?, token, request).await;
-    result.map_err(hosts_error).map_err(|error| match error.to_string().contains("does not match the token") {
-        true => anyhow::anyhow!("{error}\nIf the token's CA was retired or the cluster recreated, {NEW_TOKEN_ADVICE}."),
-        false => error,
-    })
+    result.map_err(preflight_error)
+}
+
+/// Like [`hosts_error`], with advice for a token whose CA the servers do not have.
+fn preflight_error(failure: Failure) -> anyhow::Error {
+    let is_ca_mismatch = matches!(&failure, Failure::Connection(error) if error.cause == ConnectionCause::CaMismatch);
+    let error = hosts_error(failure);
+    if !is_ca_mismatch {
+        return error;
+    }
+    anyhow::anyhow!("{error}\nIf the token's CA was retired or the cluster recreated, {NEW_TOKEN_ADVICE}.")
 }
 
 fn pinned_pool(servers: &[String], token: &JoinToken, timeout: Duration) -> anyhow::Result<ServerPool> {
@@ -280,4 +287,18 @@ pub async fn test_server_ports(plan: &Plan, token: &JoinToken) -> anyhow::Result
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::client::failure::ConnectionError;
+
+    #[test]
+    fn advice_for_a_new_token_follows_the_cause() {
+        let has_advice = |failure| preflight_error(failure).to_string().contains(NEW_TOKEN_ADVICE);
+        let mismatch = ConnectionError { cause: ConnectionCause::CaMismatch, message: "other words".into() };
+        assert!(has_advice(Failure::Connection(mismatch)));
+        assert!(!has_advice(Failure::connection("the role does not match the token")));
+    }
 }

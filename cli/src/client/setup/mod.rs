@@ -73,7 +73,7 @@ impl Steps {
 pub fn request_error(failure: Failure) -> anyhow::Error {
     match failure {
         Failure::Server(problem) if problem.reason != "Invalid" => anyhow::anyhow!(problem.message),
-        other => anyhow::anyhow!(other.text().trim_start_matches("error: ").to_owned()),
+        other => anyhow::anyhow!(other.text_without_prefix()),
     }
 }
 

@@ -38,7 +38,7 @@ pub async fn run(global: &GlobalOptions, args: &DebugArgs) -> Result<(), Failure
     if let Some((_, Err(reason))) =
         responses.first().filter(|_| responses.iter().all(|(_, response)| response.is_err()))
     {
-        return Err(Failure::Connection(format!(
+        return Err(Failure::connection(format!(
             "Unable to collect diagnostics from any server, so no bundle was written: {reason}"
         )));
     }

@@ -81,7 +81,7 @@ impl<'a> Watch<'a> {
                 }
             }
             if self.in_initial_list {
-                return Err(Failure::Connection(
+                return Err(Failure::connection(
                     "The watch was interrupted during the initial list; try again".to_owned(),
                 ));
             }

@@ -110,9 +110,9 @@ impl Candidate {
         let Some(required) = &self.required_cluster_id else { return Ok(server) };
         match tokio::time::timeout(DIAGNOSIS_TIMEOUT, server.status()).await {
             Ok(Ok(status)) if status.cluster_id == *required => Ok(server),
-            Ok(Ok(_)) => Err(Failure::Connection(format!("{} belongs to another cluster", self.address))),
+            Ok(Ok(_)) => Err(Failure::connection(format!("{} belongs to another cluster", self.address))),
             Ok(Err(failure)) => Err(failure),
-            Err(_) => Err(Failure::Connection(format!("No response from the server {}", self.address))),
+            Err(_) => Err(Failure::connection(format!("No response from the server {}", self.address))),
         }
     }
 }

@@ -31,7 +31,7 @@ impl Link<'_> {
         let sent_at = now_ms();
         let response = timeout(CONFIRM_TIMEOUT, self.server.wait_programmed(0, Duration::ZERO)).await;
         let response =
-            response.map_err(|_| Failure::Connection("The server did not confirm a read in time.".to_owned()))??;
+            response.map_err(|_| Failure::connection("The server did not confirm a read in time.".to_owned()))??;
         self.shared.update(|model| {
             model.freshness.confirm(response.revision, now_ms());
             if model.status.is_none() {

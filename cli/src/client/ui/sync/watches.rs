@@ -110,5 +110,5 @@ fn cost(object: &Object) -> usize {
 }
 
 fn ended() -> Failure {
-    Failure::Connection("The server ended a watch.".to_owned())
+    Failure::connection("The server ended a watch.".to_owned())
 }

@@ -2,6 +2,7 @@
 
 use super::components::{format_time, with_code};
 use super::{Context, Rendered};
+use crate::client::failure::CONNECT_PREFIX;
 use crate::client::ui::model::freshness::Connection;
 use crate::client::ui::route::Page;
 use maud::{DOCTYPE, Markup, html};
@@ -93,7 +94,7 @@ fn banner(context: &Context<'_>) -> Markup {
         Connection::Denied(error) => ("The servers reject your credentials.", error.clone()),
     };
     html! {
-        p { strong { (headline) } " " (with_code(cause.trim_start_matches("Unable to connect to the server: "))) }
+        p { strong { (headline) } " " (with_code(cause.trim_start_matches(CONNECT_PREFIX))) }
         @if let Some(time) = context.model.freshness.current_at {
             p { "Services and nodes are shown as they were at " (format_time(time)) "." }
         }
