@@ -37,7 +37,7 @@ fn locate(error: &serde_path_to_error::Error<serde_json::Error>) -> FieldError {
     let message = error.inner().to_string();
     let mut segments: Vec<&Segment> = error.path().iter().collect();
     if let Some(Segment::Map { key }) = segments.last()
-        && message.starts_with(&format!("unknown field `{key}`"))
+        && is_about_unknown_field(&message, key)
     {
         segments.pop();
     }
@@ -49,6 +49,11 @@ fn locate(error: &serde_path_to_error::Error<serde_json::Error>) -> FieldError {
         path.push_str(&segment.to_string());
     }
     FieldError { path, message: explain(&message) }
+}
+
+/// Returns whether serde's error says that `key` is an unknown field. Its errors have no type, only text.
+fn is_about_unknown_field(message: &str, key: &str) -> bool {
+    message.starts_with(&format!("unknown field `{key}`"))
 }
 
 /// Rewrites serde's `invalid type: string "80", expected i32` and similar messages. Returns others unchanged.

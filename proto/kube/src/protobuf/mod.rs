@@ -52,7 +52,8 @@ pub fn decode(body: &[u8]) -> Result<Value, String> {
     let mut object = Map::new();
     object.insert("apiVersion".to_owned(), api_version.into());
     object.insert("kind".to_owned(), kind.into());
-    Decoder { remaining_values: MAX_VALUES }.decode_message(message, raw, &mut object)?;
+    let mut decoder = Decoder { remaining_values: MAX_VALUES, is_error_located: false };
+    decoder.decode_message(message, raw, &mut object)?;
     Ok(Value::Object(object))
 }
 
@@ -106,6 +107,8 @@ type Object = Map<String, Value>;
 struct Decoder {
     /// How many more values may be decoded before [`MAX_VALUES`] is exceeded.
     remaining_values: usize,
+    /// Set once the error that ends decoding names its field.
+    is_error_located: bool,
 }
 
 impl Decoder {
@@ -116,11 +119,11 @@ impl Decoder {
             let Some(field) = message.field(number) else { continue };
             self.decode_field(field, wire_value, target).map_err(|error| {
                 // Report only the innermost field.
-                if error.starts_with(LOCATION_PREFIX) {
-                    error
-                } else {
-                    format!("{LOCATION_PREFIX}{}.{}: {error}", message.name, field.name)
+                if self.is_error_located {
+                    return error;
                 }
+                self.is_error_located = true;
+                format!("in {}.{}: {error}", message.name, field.name)
             })?;
         }
         Ok(())
@@ -222,8 +225,6 @@ impl Decoder {
 }
 
 const WRONG_WIRE_TYPE: &str = "wrong wire type";
-/// Prefix of an error message that already names its field.
-const LOCATION_PREFIX: &str = "in ";
 
 /// Returns `true` for the values that Go's `omitempty` omits.
 fn is_zero(value: &Value) -> bool {
