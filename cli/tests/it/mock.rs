@@ -148,6 +148,7 @@ impl Mock {
             revision,
             effect: effect as i32,
             warnings: vec!["mind this".into()],
+            ..ObjectResponse::default()
         }))
     }
 
@@ -194,7 +195,7 @@ impl Objects for Mock {
         let mut state = self.state.lock().unwrap();
         let object = state.objects.remove(&key).ok_or_else(|| not_found(&key))?;
         let effect = effect.unwrap_or(WriteEffect::Deleted) as i32;
-        Ok(Response::new(ObjectResponse { object: Some(object), revision: 50, effect, warnings: Vec::new() }))
+        Ok(Response::new(ObjectResponse { object: Some(object), revision: 50, effect, ..ObjectResponse::default() }))
     }
 
     async fn get(&self, request: Request<GetRequest>) -> Result<Response<ObjectResponse>, Status> {

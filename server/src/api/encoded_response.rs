@@ -41,7 +41,7 @@ impl EncodedObjectResponse {
             return Err(status::rejected(rejection, outcome.revision));
         }
         let Outcome { revision, effect, object, key, .. } = outcome;
-        let rest = ObjectResponse { revision, effect, warnings, object: None };
+        let rest = ObjectResponse { revision, effect, warnings, ..ObjectResponse::default() };
         Ok(Self { key: key.as_ref().map(Key::from_wire), object, rest })
     }
 

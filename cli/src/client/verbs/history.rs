@@ -7,7 +7,7 @@ use crate::client::output::{DisplayObject, Format, print};
 use crate::client::revisions::{Revision, describe_revisions, split_baseline};
 use crate::client::table::Aligner;
 use crate::client::targets::Targets;
-use crate::client::verbs::{DryRun, print_result, print_warnings};
+use crate::client::verbs::{DryRun, print_result, print_write_warnings};
 use crate::console::escape_line;
 use crate::options::GlobalOptions;
 use crate::options::duration::age;
@@ -186,7 +186,7 @@ pub async fn rollback(global: &GlobalOptions, args: &RollbackArgs) -> Result<(),
                 Some(_) => session.servers.update(UpdateRequest { input, options }).await?,
                 None => session.servers.create(CreateRequest { input, options }).await?,
             };
-            print_warnings(&response.warnings);
+            print_write_warnings(&response.warnings, &response.kind_warning);
             response.object.unwrap_or_default()
         }
     };

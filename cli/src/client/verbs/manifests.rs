@@ -1,6 +1,6 @@
 //! Flags and write logic shared by the commands that send manifests: `apply`, `create`, `replace` and `expose`.
 
-use super::{DryRun, Subresource, Validate, print_result, print_warnings, write_order};
+use super::{DryRun, Subresource, Validate, print_result, print_warnings, print_write_warnings, write_order};
 use crate::client::Session;
 use crate::client::failure::Failure;
 use crate::client::files::Document;
@@ -79,6 +79,8 @@ struct Written {
     object: DisplayObject,
     action: &'static str,
     warnings: Vec<String>,
+    /// See [`print_write_warnings`].
+    kind_warning: String,
     /// The revision and the key that the server returned.
     stored: Option<(u64, Key)>,
 }
@@ -121,7 +123,7 @@ impl ManifestWriter<'_> {
             while let Some(result) = results.next().await {
                 match result {
                     Ok(written) => {
-                        print_warnings(&written.warnings);
+                        print_write_warnings(&written.warnings, &written.kind_warning);
                         report.revision = report.revision.max(written.stored.as_ref().map(|(revision, _)| *revision));
                         report.keys.extend(written.stored.map(|(_, key)| key));
                         let action = format!("{}{}", written.action, self.args.dry_run.suffix());
@@ -147,7 +149,7 @@ impl ManifestWriter<'_> {
         let (resource, key) = document.identify(self.session)?;
         if self.args.dry_run == DryRun::Client {
             let (object, action) = self.client_dry_run(document, resource, &key).await?;
-            return Ok(Written { object, action, warnings: Vec::new(), stored: None });
+            return Ok(Written { object, action, warnings: Vec::new(), kind_warning: String::new(), stored: None });
         }
         let describe = |failure| match failure {
             // Several writes can be in flight, so the object does not follow from the output.
@@ -167,7 +169,7 @@ impl ManifestWriter<'_> {
         let object = response.object.unwrap_or_default();
         let stored = Some((response.revision, object.key()));
         let object = DisplayObject { resource, value: manifest::render(&object) };
-        Ok(Written { object, action, warnings: response.warnings, stored })
+        Ok(Written { object, action, warnings: response.warnings, kind_warning: response.kind_warning, stored })
     }
 
     /// Sends one manifest to the servers, without printing anything.

@@ -45,9 +45,6 @@ use fairlead_proto::v1::FieldValidation;
 use std::collections::BTreeSet;
 use std::sync::Mutex;
 
-/// Part of the warning that servers send for every new Deployment, StatefulSet and DaemonSet.
-const NO_CONTAINERS_WARNING: &str = "starts no containers";
-
 /// Values of `--dry-run`.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, ValueEnum)]
 pub enum DryRun {
@@ -116,13 +113,47 @@ pub fn print_result(object: DisplayObject, action: &str, format: &Format) -> Res
     }
 }
 
-/// Prints each warning to standard error. The one that Fairlead starts no containers appears once per kind.
+/// Prints each warning to standard error.
 pub fn print_warnings(warnings: &[String]) {
+    for warning in warnings {
+        eprintln!("Warning: {warning}");
+    }
+}
+
+/// Like [`print_warnings`], for a write that may create an object. The response's `kind_warning` appears only once.
+pub fn print_write_warnings(warnings: &[String], kind_warning: &str) {
     static PRINTED: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
     let mut printed = PRINTED.locked();
     for warning in warnings {
-        if !warning.contains(NO_CONTAINERS_WARNING) || printed.insert(warning.clone()) {
+        if !is_about_kind(warning, kind_warning) || printed.insert(warning.clone()) {
             eprintln!("Warning: {warning}");
         }
+    }
+}
+
+/// Returns whether `warning` is the same for every new object of a kind.
+fn is_about_kind(warning: &str, kind_warning: &str) -> bool {
+    if kind_warning.is_empty() {
+        return old_server_warns_about_kind(warning);
+    }
+    warning == kind_warning
+}
+
+/// Servers up to 0.3.0 do not mark their warning for each new Deployment, StatefulSet and DaemonSet.
+fn old_server_warns_about_kind(warning: &str) -> bool {
+    warning.contains("starts no containers")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn warning_about_a_kind_is_marked_or_else_has_the_released_words() {
+        let released = "Fairlead starts no containers; a Deployment only counts the registered pods";
+        assert!(is_about_kind("other words", "other words"));
+        assert!(!is_about_kind(released, "other words"));
+        assert!(is_about_kind(released, ""));
+        assert!(!is_about_kind("other words", ""));
     }
 }

@@ -23,9 +23,9 @@ impl ObjectsService {
         options: &WriteOptions,
     ) -> Result<EncodedObjectResponse, Status> {
         let mut warnings = admitted.warnings.clone();
-        if outcome.effect() == WriteEffect::Created {
-            warnings.extend(apps::creation_warning(admitted.object.object_kind()));
-        }
+        let is_created = outcome.effect() == WriteEffect::Created;
+        let kind_warning = if is_created { apps::creation_warning(admitted.object.object_kind()) } else { None };
+        warnings.extend(kind_warning.clone());
         if !outcome.object.is_empty() {
             let state = &self.consensus.local_snapshot().state;
             let object = state.decode_cached(outcome.key.as_ref(), &outcome.object);
@@ -40,7 +40,9 @@ impl ObjectsService {
                 warnings.extend(address_warnings::status_warning(&admitted.object, &object, options.status));
             }
         }
-        EncodedObjectResponse::from_outcome(outcome, warnings)
+        let mut response = EncodedObjectResponse::from_outcome(outcome, warnings)?;
+        response.rest.kind_warning = kind_warning.unwrap_or_default();
+        Ok(response)
     }
 }
 
