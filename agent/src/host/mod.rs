@@ -22,6 +22,7 @@ pub mod overlap;
 mod record;
 pub mod routes;
 pub mod ruleset;
+mod server_names;
 mod settings;
 mod source_routes;
 mod strict_arp;
@@ -47,13 +48,13 @@ use fairlead_proto::v1::{HostNetwork, HostReport};
 use firewall::Firewall;
 use ipnet::IpNet;
 use record::Record;
+use server_names::ServerNames;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use tokio::sync::watch as channel;
 use tokio_util::sync::CancellationToken;
-use watch::ServerNames;
 
 /// The name of the nftables tables for the addresses of pools.
 pub(crate) const POOLS_TABLE: &str = "fairlead-pools";
