@@ -2,6 +2,8 @@
 
 use crate::announce::packet::Mac;
 use crate::host::is_engine_bridge_name;
+use crate::kernel::snapshot::{self, Snapshot, is_link_local};
+use crate::plan::Family;
 use crate::plan::ipvs::DEVICE;
 use fairlead_proto::v1::HostInterface;
 use ipnet::IpNet;
@@ -9,10 +11,12 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-/// Limits on the interfaces in a report, and on the subnets of each.
-const MAX_REPORTED: (usize, usize) = (32, 8);
+/// Limit on the interfaces in a report.
+const MAX_REPORTED_INTERFACES: usize = 32;
+/// Limit on the subnets of each interface in a report.
+const MAX_REPORTED_SUBNETS: usize = 8;
 
-/// A network interface as the kernel lists it.
+/// What the announcer needs to know about a network interface.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Link {
     /// Interface name.
@@ -54,76 +58,169 @@ pub struct Interfaces {
     pub has_ipvs_device: bool,
 }
 
+/// A next hop of a default route. The order is that of preference.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct DefaultGateway {
+    metric: u32,
+    interface: u32,
+    ip: IpAddr,
+}
+
 impl Link {
-    /// The networks that the interface is attached to. Single addresses, such as keepalived's, say nothing about that.
-    fn subnets(&self) -> impl Iterator<Item = IpNet> {
-        self.routable().filter(|net| net.prefix_len() < net.max_prefix_len()).map(|net| net.trunc())
+    /// Takes over the link-layer properties, and leaves the addresses and gateways empty.
+    fn from_kernel(link: &snapshot::Link) -> Self {
+        // A VRF only chooses the routing table. Its members still receive their own frames.
+        let master = if link.master_kind == "vrf" { 0 } else { link.master };
+        Self {
+            name: link.name.clone(),
+            kind: link.kind.clone(),
+            mac: if link.uses_arp { link.mac } else { None },
+            master,
+            has_carrier: link.has_carrier,
+            carrier_changes: link.carrier_changes,
+            addresses: Vec::new(),
+            gateways: Vec::new(),
+        }
     }
 
+    /// Its addresses, except for link-local ones.
     fn routable(&self) -> impl Iterator<Item = IpNet> {
-        self.addresses.iter().copied().filter(|net| match net.addr() {
-            IpAddr::V4(ip) => !ip.is_link_local(),
-            IpAddr::V6(ip) => !ip.is_unicast_link_local(),
+        self.addresses.iter().copied().filter(|net| !is_link_local(net.addr()))
+    }
+
+    /// Its routable addresses in the family of `ip`.
+    fn routable_like(&self, ip: IpAddr) -> impl Iterator<Item = IpNet> {
+        let family = Family::from_ip(ip);
+        self.routable().filter(move |net| Family::from_ip(net.addr()) == family)
+    }
+
+    fn first_ipv4(&self) -> Option<Ipv4Addr> {
+        self.routable().find_map(|net| match net {
+            IpNet::V4(net) => Some(net.addr()),
+            IpNet::V6(_) => None,
         })
     }
 
+    /// The networks that the interface is attached to. Single addresses, such as keepalived's, say nothing about that.
+    fn subnets(&self) -> impl Iterator<Item = IpNet> {
+        let networks = self.routable().filter(|net| net.prefix_len() < net.max_prefix_len());
+        networks.map(|net| net.trunc())
+    }
+
+    /// Returns the prefix length of the smallest subnet that contains `ip`.
+    fn longest_match(&self, ip: IpAddr) -> Option<u8> {
+        let containing = self.subnets().filter(|net| net.contains(&ip));
+        containing.map(|net| net.prefix_len()).max()
+    }
+
+    /// Whether it is of a type that connects a container or a virtual machine.
+    fn has_guest_kind(&self) -> bool {
+        self.kind == "veth" || self.kind == "tun"
+    }
+
+    /// Whether the interface leads to other hosts, and can carry announcements.
     fn is_external(&self) -> bool {
-        let leads_to_guests = match self.kind.as_str() {
-            "bridge" => is_engine_bridge_name(&self.name) || self.name.starts_with("virbr"),
+        // A port of a bridge or bond is represented by its master.
+        if self.mac.is_none() || self.master != 0 {
+            return false;
+        }
+        if self.kind == "bridge" {
+            let is_for_guests = is_engine_bridge_name(&self.name) || self.name.starts_with("virbr");
+            return !is_for_guests;
+        }
+        if self.has_guest_kind() {
             // A host that is itself a container has a veth with a subnet. The host's end of a container's veth has none.
-            "veth" | "tun" => self.subnets().next().is_none(),
-            _ => false,
-        };
-        self.mac.is_some() && self.master == 0 && !leads_to_guests
+            return self.subnets().next().is_some();
+        }
+        true
     }
 }
 
 impl Interfaces {
+    /// Derives the interfaces from a snapshot that has at least the default routes. Those of every table count.
+    pub(crate) fn from_snapshot(snapshot: &Snapshot) -> Self {
+        let mut links = BTreeMap::new();
+        for (index, link) in &snapshot.links {
+            links.insert(*index, Link::from_kernel(link));
+        }
+        for address in &snapshot.addresses {
+            if let Some(link) = links.get_mut(&address.interface) {
+                link.addresses.push(address.net);
+            }
+        }
+        for gateway in default_gateways(snapshot) {
+            if let Some(link) = links.get_mut(&gateway.interface) {
+                link.gateways.push(gateway.ip);
+            }
+        }
+        Self::new(&links)
+    }
+
     /// Classifies the interfaces, given by index.
     pub fn new(links: &BTreeMap<u32, Link>) -> Self {
-        let external = links.iter().filter(|(_, link)| link.is_external()).map(|(index, link)| {
+        let mut external = BTreeMap::new();
+        for (index, link) in links {
+            if !link.is_external() {
+                continue;
+            }
+            let mut link = link.clone();
             // The ports of local guests keep a bridge's carrier up when its uplink has none.
-            let is_uplink = |port: &&Link| port.master == *index && !matches!(port.kind.as_str(), "veth" | "tun");
-            let uplinks: Vec<&Link> = links.values().filter(|_| link.kind == "bridge").filter(is_uplink).collect();
-            let has_uplink = uplinks.is_empty() || uplinks.iter().any(|port| port.has_carrier);
-            (*index, Link { has_carrier: link.has_carrier && has_uplink, ..link.clone() })
-        });
-        Self {
-            external: external.collect(),
-            macs: links.values().filter_map(|link| link.mac).collect(),
-            has_ipvs_device: links.values().any(|link| link.name == DEVICE),
+            if link.kind == "bridge" && has_lost_all_uplinks(links, *index) {
+                link.has_carrier = false;
+            }
+            external.insert(*index, link);
         }
+        let macs = links.values().filter_map(|link| link.mac).collect();
+        let has_ipvs_device = links.values().any(|link| link.name == DEVICE);
+        Self { external, macs, has_ipvs_device }
     }
 
     /// Returns the interfaces for `ip`: those in `names`, else the best one whose subnet contains it, else all that have
     /// an address of its family. A missing carrier never moves the address to another network.
     pub fn select(&self, ip: IpAddr, names: &[String]) -> Vec<Attachment> {
-        let attach = |(index, link): (&u32, &Link)| {
-            let mac = link.mac.filter(|_| link.has_carrier)?;
-            Some(Attachment { index: *index, mac, carrier_changes: link.carrier_changes })
-        };
-        let all = self.external.iter();
         if !names.is_empty() {
-            return all.filter(|(_, link)| names.contains(&link.name)).filter_map(attach).collect();
+            return self.attachments(|_, link| names.contains(&link.name));
         }
-        let prefix = |link: &Link| link.subnets().filter(|net| net.contains(&ip)).map(|net| net.prefix_len()).max();
-        let matching = all.clone().filter(|(_, link)| prefix(link).is_some());
-        if let Some(best) = matching.max_by_key(|(index, link)| (link.has_carrier, prefix(link), Reverse(**index))) {
-            return attach(best).into_iter().collect();
+        if let Some(best) = self.best_in_subnet(ip) {
+            return self.attachments(|index, _| index == best);
         }
-        let has_family = |link: &Link| link.routable().any(|net| net.addr().is_ipv4() == ip.is_ipv4());
-        all.filter(|(_, link)| has_family(link)).filter_map(attach).collect()
+        self.attachments(|_, link| link.routable_like(ip).next().is_some())
+    }
+
+    /// Returns the index of the best interface whose subnet contains `ip`, even if none of them has a carrier.
+    fn best_in_subnet(&self, ip: IpAddr) -> Option<u32> {
+        let candidates = self.external.iter().filter(|(_, link)| link.longest_match(ip).is_some());
+        // A carrier counts most, then the smaller subnet, and then the lower index.
+        let (index, _) =
+            candidates.max_by_key(|(index, link)| (link.has_carrier, link.longest_match(ip), Reverse(**index)))?;
+        Some(*index)
+    }
+
+    /// Returns those of the chosen interfaces that have a carrier.
+    fn attachments(&self, is_chosen: impl Fn(u32, &Link) -> bool) -> Vec<Attachment> {
+        let mut attachments = Vec::new();
+        for (index, link) in &self.external {
+            if !link.has_carrier || !is_chosen(*index, link) {
+                continue;
+            }
+            if let Some(mac) = link.mac {
+                attachments.push(Attachment { index: *index, mac, carrier_changes: link.carrier_changes });
+            }
+        }
+        attachments
     }
 
     /// Returns the interfaces with a carrier. Addresses that come and go within a subnet do not change the result.
     pub fn report(&self) -> Vec<HostInterface> {
-        let describe = |link: &Link| {
-            let subnets = BTreeSet::from_iter(link.subnets()).into_iter().take(MAX_REPORTED.1);
-            HostInterface { name: link.name.clone(), subnets: subnets.map(|net| net.to_string()).collect() }
-        };
-        let mut report: Vec<_> = self.external.values().filter(|link| link.has_carrier).map(describe).collect();
+        let mut report = Vec::new();
+        for link in self.external.values().filter(|link| link.has_carrier) {
+            let distinct: BTreeSet<IpNet> = link.subnets().collect();
+            let subnets = distinct.iter().take(MAX_REPORTED_SUBNETS).map(IpNet::to_string).collect();
+            report.push(HostInterface { name: link.name.clone(), subnets });
+        }
+        // Interfaces without a subnet come last, so that they are the first to be cut off.
         report.sort_by_key(|interface| (interface.subnets.is_empty(), interface.name.clone()));
-        report.truncate(MAX_REPORTED.0);
+        report.truncate(MAX_REPORTED_INTERFACES);
         report
     }
 
@@ -134,33 +231,43 @@ impl Interfaces {
 
     /// Returns the Ethernet address of an interface that has a carrier.
     pub fn mac(&self, index: u32) -> Option<Mac> {
-        self.external.get(&index).filter(|link| link.has_carrier)?.mac
+        let link = self.external.get(&index)?;
+        if link.has_carrier { link.mac } else { None }
     }
 
     /// Returns whether `ip` is in a subnet of an interface.
     pub fn is_on_link(&self, index: u32, ip: IpAddr) -> bool {
-        self.external.get(&index).is_some_and(|link| link.subnets().any(|net| net.contains(&ip)))
+        let Some(link) = self.external.get(&index) else {
+            return false;
+        };
+        link.subnets().any(|net| net.contains(&ip))
     }
 
     /// Returns this host's address on an interface in the subnet of `ip`, or else its first one of that family.
     pub fn source_for(&self, index: u32, ip: IpAddr) -> Option<IpAddr> {
-        let own = self.external.get(&index)?.routable().filter(|net| net.addr().is_ipv4() == ip.is_ipv4());
-        own.min_by_key(|net| !net.contains(&ip)).map(|net| net.addr())
+        let link = self.external.get(&index)?;
+        let in_subnet = link.routable().find(|net| net.contains(&ip));
+        let source = in_subnet.or_else(|| link.routable_like(ip).next())?;
+        Some(source.addr())
     }
 
     /// Returns the preferred default gateway on an interface.
     pub fn gateway(&self, index: u32, is_ipv6: bool) -> Option<IpAddr> {
-        self.external.get(&index)?.gateways.iter().copied().find(|gateway| gateway.is_ipv6() == is_ipv6)
+        let link = self.external.get(&index)?;
+        let is_of_family = if is_ipv6 { IpAddr::is_ipv6 } else { IpAddr::is_ipv4 };
+        link.gateways.iter().copied().find(is_of_family)
     }
 
     /// Returns the name of an interface.
     pub fn name(&self, index: u32) -> Option<&str> {
-        self.external.get(&index).map(|link| link.name.as_str())
+        let link = self.external.get(&index)?;
+        Some(&link.name)
     }
 
     /// Returns the IPv6 link-local address of an interface.
     pub fn link_local(&self, index: u32) -> Option<Ipv6Addr> {
-        self.external.get(&index)?.addresses.iter().find_map(|net| match net.addr() {
+        let link = self.external.get(&index)?;
+        link.addresses.iter().find_map(|net| match net.addr() {
             IpAddr::V6(ip) if ip.is_unicast_link_local() => Some(ip),
             _ => None,
         })
@@ -168,20 +275,47 @@ impl Interfaces {
 
     /// Returns the first IPv4 address of each interface, by index.
     pub fn primary_addresses(&self) -> BTreeMap<u32, Ipv4Addr> {
-        let ipv4 = |net: IpNet| if let IpAddr::V4(ip) = net.addr() { Some(ip) } else { None };
-        self.external.iter().filter_map(|(index, link)| Some((*index, link.routable().find_map(ipv4)?))).collect()
+        let mut addresses = BTreeMap::new();
+        for (index, link) in &self.external {
+            if let Some(ip) = link.first_ipv4() {
+                addresses.insert(*index, ip);
+            }
+        }
+        addresses
     }
 
     /// Returns the interfaces that have an IPv4 address, with their indexes.
     pub fn with_ipv4(&self) -> impl Iterator<Item = (u32, &Link)> {
         let links = self.external.iter().map(|(index, link)| (*index, link));
-        links.filter(|(_, link)| link.routable().any(|net| net.addr().is_ipv4()))
+        links.filter(|(_, link)| link.first_ipv4().is_some())
     }
 
     /// Returns the host's own addresses on these interfaces.
     pub fn addresses(&self) -> BTreeSet<IpAddr> {
-        self.external.values().flat_map(Link::routable).map(|net| net.addr()).collect()
+        let routable = self.external.values().flat_map(Link::routable);
+        routable.map(|net| net.addr()).collect()
     }
+}
+
+/// Returns the gateways of the default routes, the preferred ones first.
+fn default_gateways(snapshot: &Snapshot) -> BTreeSet<DefaultGateway> {
+    let mut gateways = BTreeSet::new();
+    for route in &snapshot.routes {
+        if route.destination.prefix_len() != 0 {
+            continue;
+        }
+        if let Some(ip) = route.next_hop.gateway {
+            gateways.insert(DefaultGateway { metric: route.metric, interface: route.next_hop.interface, ip });
+        }
+    }
+    gateways
+}
+
+/// Returns whether a bridge has ports that lead to other hosts, and none of them has a carrier.
+fn has_lost_all_uplinks(links: &BTreeMap<u32, Link>, bridge: u32) -> bool {
+    let ports = links.values().filter(|link| link.master == bridge);
+    let uplinks: Vec<&Link> = ports.filter(|port| !port.has_guest_kind()).collect();
+    !uplinks.is_empty() && uplinks.iter().all(|uplink| !uplink.has_carrier)
 }
 
 #[cfg(test)]

@@ -1,13 +1,12 @@
 //! Finds the source addresses that belong to this host or to its containers.
 
 use crate::kernel::linux::RouteSocket;
-use crate::kernel::network::{Address, Link};
+use crate::kernel::snapshot::{AddressEntry, Link, is_link_local};
 use crate::plan::ipvs::DEVICE;
 use fairlead_proto::model::pod_network;
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::IpAddr;
 
 /// Name prefixes of the bridges of Docker, podman, CNI, nerdctl and the pod network.
 const BRIDGE_PREFIXES: [&str; 5] = ["docker", "podman", "cni", "nerdctl", pod_network::BRIDGE];
@@ -31,34 +30,48 @@ pub(crate) fn guest_networks() -> io::Result<Vec<IpNet>> {
     read(|_| true)
 }
 
-fn read(is_wanted: fn(&str) -> bool) -> io::Result<Vec<IpNet>> {
+fn read(is_wanted_bridge: fn(&str) -> bool) -> io::Result<Vec<IpNet>> {
     let mut socket = RouteSocket::open()?;
-    Ok(select(&socket.links()?, &socket.all_addresses()?, is_wanted))
+    let links = socket.links()?;
+    let addresses = socket.addresses()?;
+    Ok(select(&links, &addresses, is_wanted_bridge))
 }
 
-fn select(links: &BTreeMap<u32, Link>, addresses: &[Address], is_wanted: fn(&str) -> bool) -> Vec<IpNet> {
-    // A bridge with any other kind of port extends beyond this host.
-    let uplinked: BTreeSet<u32> = links.values().filter(|link| link.kind != "veth").map(|link| link.master).collect();
+/// Returns the host's addresses, and the networks of the bridges that lead only to guests and have a wanted name.
+fn select(links: &BTreeMap<u32, Link>, addresses: &[AddressEntry], is_wanted_bridge: fn(&str) -> bool) -> Vec<IpNet> {
+    // A bridge with any other kind of port than veth extends beyond this host.
+    let uplinks = links.values().filter(|link| link.kind != "veth");
+    let with_uplink: BTreeSet<u32> = uplinks.map(|link| link.master).collect();
+
     let mut networks = BTreeSet::new();
-    for Address { net, interface, .. } in addresses {
-        let Some(link) = links.get(interface).filter(|link| link.name != DEVICE) else { continue };
-        let is_link_local = match net.addr() {
-            IpAddr::V4(ip) => ip.is_link_local(),
-            IpAddr::V6(ip) if ip.is_unicast_link_local() => continue,
-            IpAddr::V6(_) => false,
+    for address in addresses {
+        let Some(link) = links.get(&address.interface) else {
+            continue;
         };
-        networks.insert(IpNet::from(net.addr()));
-        if link.kind == "bridge" && is_wanted(&link.name) && !uplinked.contains(interface) && !is_link_local {
-            networks.insert(net.trunc());
+        let ip = address.net.addr();
+        let is_ipv6_link_local = ip.is_ipv6() && is_link_local(ip);
+        if link.name == DEVICE || is_ipv6_link_local {
+            continue;
+        }
+        networks.insert(IpNet::from(ip));
+
+        let leads_only_to_guests = link.kind == "bridge" && !with_uplink.contains(&address.interface);
+        // Every link has the same link-local network, so it does not identify this host's guests.
+        if leads_only_to_guests && is_wanted_bridge(&link.name) && !is_link_local(ip) {
+            networks.insert(address.net.trunc());
         }
     }
     networks.into_iter().collect()
 }
 
+/// Returns whether a container engine or the pod network would give a bridge this name.
+///
 /// Stricter than [`crate::kernel::network::Interface::is_container_bridge`], which also accepts `br-lan`.
 pub(crate) fn is_engine_bridge_name(name: &str) -> bool {
-    let is_network_id = |id: &str| id.len() == NETWORK_ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit());
-    BRIDGE_PREFIXES.iter().any(|prefix| name.starts_with(prefix)) || name.strip_prefix("br-").is_some_and(is_network_id)
+    if let Some(id) = name.strip_prefix("br-") {
+        return id.len() == NETWORK_ID_DIGITS && id.bytes().all(|byte| byte.is_ascii_hexdigit());
+    }
+    BRIDGE_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
 }
 
 #[cfg(test)]
@@ -70,7 +83,7 @@ mod tests {
         let link =
             |name: &str, kind: &str, master| Link { name: name.into(), kind: kind.into(), master, ..Link::default() };
         let links = BTreeMap::from([(2, link(name, kind, 0)), (3, link("port", port_kind, 2))]);
-        let address = Address { net: address.parse().unwrap(), interface: 2, is_stable: true };
+        let address = AddressEntry::new(address.parse().unwrap(), 2);
         select(&links, &[address], is_engine_bridge_name).iter().map(ToString::to_string).collect()
     }
 

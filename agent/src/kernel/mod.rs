@@ -11,6 +11,7 @@ pub mod linux;
 pub mod model;
 pub mod network;
 pub(crate) mod prefix_history;
+pub(crate) mod snapshot;
 pub(crate) mod time_budget;
 
 use crate::plan::{Desired, DiffStyle, Plane};

@@ -1,10 +1,13 @@
-//! A snapshot of the host's interfaces, addresses and routes, and queries on it. Pure.
+//! The host's own interfaces, addresses and routes, and queries on them. Pure.
 
 use crate::plan::Family;
 use fairlead_proto::model::pod_network;
 use ipnet::IpNet;
-use std::collections::BTreeMap;
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+
+pub(crate) use crate::kernel::snapshot::Link;
 
 /// Name prefixes of the bridges that container engines and libvirt create. The host is the gateway of such a network.
 const CONTAINER_BRIDGES: [&str; 6] = ["docker", "br-", "podman", "cni-podman", "virbr", pod_network::BRIDGE];
@@ -31,25 +34,6 @@ pub struct Interface {
     pub is_bridge: bool,
     /// Set if the interface is a port of a bridge.
     pub port: Option<BridgePort>,
-}
-
-/// The link-layer properties of a network interface.
-#[derive(Clone, Debug, Default)]
-pub(crate) struct Link {
-    /// Interface name.
-    pub(crate) name: String,
-    /// The type as in `ip link add type`; empty for a physical interface and for `lo`.
-    pub(crate) kind: String,
-    /// Index of the bridge or bond that the interface belongs to; 0 if there is none.
-    pub(crate) master: u32,
-    /// Index of the interface that a VLAN is on.
-    pub(crate) parent: u32,
-    /// The Ethernet address, if it has one.
-    pub(crate) mac: Option<[u8; 6]>,
-    /// Whether the administrator has set promiscuous mode.
-    pub(crate) is_promiscuous: bool,
-    /// A bridge's options `nf_call_iptables` and `nf_call_ip6tables`.
-    pub(crate) calls_netfilter: [bool; 2],
 }
 
 /// An interface's role in a bridge.
@@ -87,7 +71,7 @@ pub struct Route {
     pub is_ours: bool,
     /// Next hops.
     pub gateways: Vec<IpAddr>,
-    /// Index of the outgoing interface; 0 if there is none.
+    /// Index of the outgoing interface; 0 if there is none, and in a multipath route.
     pub interface: u32,
     /// Preferred source address.
     pub source: Option<IpAddr>,
@@ -99,6 +83,7 @@ pub struct Route {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct RoutingRule {
     pub(crate) family: Family,
+    /// The kernel tries the rules with lower numbers first.
     pub(crate) priority: u32,
     pub(crate) selector: RuleSelector,
     pub(crate) action: RuleAction,
@@ -148,16 +133,17 @@ impl Network {
     /// The host's address in the smallest connected network that contains `ip`.
     #[must_use]
     pub fn connected(&self, ip: IpAddr) -> Option<&Address> {
-        self.addresses.iter().filter(|address| address.net.contains(&ip)).max_by_key(|address| address.net.prefix_len())
+        let containing = self.addresses.iter().filter(|address| address.net.contains(&ip));
+        containing.max_by_key(|address| address.net.prefix_len())
     }
 
     /// The route of the main table that applies to all of `net`, ignoring Fairlead's own routes.
     #[must_use]
     pub fn route_to(&self, net: IpNet) -> Option<&Route> {
-        let covering = self.routes.iter().filter(|route| route.is_main && route.destination.contains(&net));
-        covering
-            .filter(|route| !route.is_ours)
-            .max_by_key(|route| (route.destination.prefix_len(), std::cmp::Reverse(route.metric)))
+        let host_routes = self.routes.iter().filter(|route| route.is_main && !route.is_ours);
+        let covering = host_routes.filter(|route| route.destination.contains(&net));
+        // As in the kernel, the longest prefix wins, and then the lowest metric.
+        covering.max_by_key(|route| (route.destination.prefix_len(), Reverse(route.metric)))
     }
 
     /// True if an interface is a container engine's bridge.
@@ -174,39 +160,72 @@ impl Network {
     /// True if the host has addresses of this family on more than one interface, not counting container bridges.
     #[must_use]
     pub fn is_multihomed(&self, family: Family) -> bool {
-        let of_family = self.external_addresses().filter(|address| Family::from_ip(address.net.addr()) == family);
-        let mut interfaces = of_family.map(|address| address.interface);
-        interfaces.next().is_some_and(|first| interfaces.any(|other| other != first))
+        let mut interfaces = BTreeSet::new();
+        for address in self.external_addresses() {
+            if Family::from_ip(address.net.addr()) == family {
+                interfaces.insert(address.interface);
+            }
+        }
+        interfaces.len() > 1
     }
 
     /// Every address of the node. The advertised ones come first, since the first of a family is the source address of the
     /// node's own connections. One that no interface has (the host is behind NAT) cannot be a source and comes last.
     #[must_use]
     pub fn node_addresses(&self, advertised: &[IpAddr]) -> Vec<IpAddr> {
-        let own = self.addresses.iter().filter(|address| address.is_stable);
-        let mut ranked: Vec<(u8, IpAddr)> = own
-            .map(|address| match address.net.addr() {
-                ip if advertised.contains(&ip) => (0, ip),
-                ip if self.is_container_bridge(address.interface) => (2, ip),
-                ip => (1, ip),
-            })
-            .chain(advertised.iter().map(|ip| (3, *ip)))
-            .collect();
-        ranked.sort_unstable();
-        let mut seen = std::collections::BTreeSet::new();
-        ranked.into_iter().map(|(_, ip)| ip).filter(|ip| seen.insert(*ip)).collect()
+        let mut ranked = BTreeSet::new();
+        for address in self.addresses.iter().filter(|address| address.is_stable) {
+            let ip = address.net.addr();
+            let rank = if advertised.contains(&ip) {
+                AddressRank::Advertised
+            } else if self.is_container_bridge(address.interface) {
+                AddressRank::ContainerBridge
+            } else {
+                AddressRank::Ordinary
+            };
+            ranked.insert((rank, ip));
+        }
+        for ip in advertised {
+            ranked.insert((AddressRank::Unassigned, *ip));
+        }
+
+        // An address that has several ranks keeps its best one.
+        let mut seen = BTreeSet::new();
+        let mut addresses = Vec::new();
+        for (_, ip) in ranked {
+            if seen.insert(ip) {
+                addresses.push(ip);
+            }
+        }
+        addresses
     }
+}
+
+/// The order of [`Network::node_addresses`].
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum AddressRank {
+    /// Advertised, and on an interface.
+    Advertised,
+    Ordinary,
+    ContainerBridge,
+    /// Advertised, but on no interface.
+    Unassigned,
 }
 
 /// The `nameserver` addresses in a resolv.conf.
 #[must_use]
 pub fn parse_resolvers(text: &str) -> Vec<IpAddr> {
-    let address = |line: &str| {
-        let mut words = line.split_whitespace();
-        words.next().filter(|keyword| *keyword == "nameserver")?;
-        words.next()?.split(['%', '#', ';']).next()?.parse().ok()
-    };
-    text.lines().filter_map(address).collect()
+    text.lines().filter_map(parse_nameserver_line).collect()
+}
+
+fn parse_nameserver_line(line: &str) -> Option<IpAddr> {
+    let mut words = line.split_whitespace();
+    if words.next()? != "nameserver" {
+        return None;
+    }
+    // A zone (`%eth0`) or a comment may follow the address without a space.
+    let address = words.next()?.split(['%', '#', ';']).next()?;
+    address.parse().ok()
 }
 
 #[cfg(test)]

@@ -7,15 +7,16 @@ mod dump;
 mod iptables;
 mod ipvs;
 mod namespace;
-mod network;
 mod nftables;
 mod program;
 pub(crate) mod routing_rules;
+pub(crate) mod rtnetlink;
 mod save;
 mod starved;
 pub mod sysctl;
 pub(crate) mod wire;
 
+pub use crate::kernel::snapshot::ROUTE_PROTOCOL;
 pub(crate) use conntrack::{ConntrackSocket, reset_connections};
 pub use conntrack::{FlowTuple, lookup_reply_sources};
 pub(crate) use iptables::is_legacy_in_use;
@@ -23,12 +24,11 @@ pub use iptables::{Flavor, Iptables};
 pub use ipvs::{Connection, Ipvs, SysctlStatus, preflight};
 pub use namespace::in_namespace;
 pub(crate) use namespace::{EventLoop, spawn_in_namespace};
-pub(crate) use network::POD_ROUTE_PROTOCOL;
-pub use network::{NetworkWatch, ROUTE_PROTOCOL, RouteSocket};
 pub use nftables::Nftables;
 pub(crate) use nftables::handshakes::{HandshakeTable, remove_handshake_tables};
 pub(crate) use nftables::netlink::Watch as NftablesWatch;
 pub(crate) use program::run;
+pub use rtnetlink::{NetworkWatch, RouteSocket};
 pub(crate) use wire::parse_address as address_of;
 
 #[cfg(not(without_compat))]

@@ -1,116 +1,176 @@
 //! Reads and changes policy routing rules over rtnetlink (linux/fib_rules.h).
+//!
+//! Fairlead's rules carry [`ROUTE_PROTOCOL`], and the highest byte of a rule's mark tells which feature owns it.
 
-use crate::kernel::linux::network::{AF_INET, AF_INET6, ROUTE_PROTOCOL, address_family};
-use crate::kernel::linux::wire::{
-    CREATE, EXCLUSIVE, NetlinkSocket, Request, attributes, find_attribute, parse_address, parse_string, parse_u32,
-    put_attribute, put_string,
-};
+use crate::kernel::linux::rtnetlink::{IfExists, RouteSocket, is_one_of, requests};
 use crate::kernel::network::{RoutingRule, RuleAction, RuleSelector};
+use crate::kernel::snapshot::ROUTE_PROTOCOL;
 use crate::plan::Family;
 use ipnet::IpNet;
-use netlink_sys::protocols::NETLINK_ROUTE;
+use netlink_packet_core::Parseable as _;
+use netlink_packet_route::rule::{RuleAction as KernelAction, RuleAttribute, RuleMessage};
+use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use nix::errno::Errno;
 use std::io;
-
-const RTM_NEWRULE: u16 = 32;
-const RTM_DELRULE: u16 = 33;
-const RTM_GETRULE: u16 = 34;
-/// Size of `struct fib_rule_hdr`.
-const HEADER: usize = 12;
-
-const FRA_SRC: u16 = 2;
-const FRA_IIFNAME: u16 = 3;
-const FRA_GOTO: u16 = 4;
-const FRA_PRIORITY: u16 = 6;
-const FRA_FWMARK: u16 = 10;
-const FRA_SUPPRESS_PREFIXLEN: u16 = 14;
-const FRA_TABLE: u16 = 15;
-const FRA_FWMASK: u16 = 16;
-const FRA_PROTOCOL: u16 = 21;
-/// The attributes of a rule that selects only by source.
-const PLAIN: [u16; 5] = [FRA_SRC, FRA_PRIORITY, FRA_SUPPRESS_PREFIXLEN, FRA_TABLE, FRA_PROTOCOL];
-const FR_ACT_TO_TBL: u8 = 1;
-const FR_ACT_GOTO: u8 = 2;
 
 /// Returns Fairlead's rules, and the foreign ones of the form `from PREFIX lookup TABLE`, in the calling thread's
 /// network namespace.
 pub(crate) fn list() -> io::Result<Vec<RoutingRule>> {
-    let listed = match NetlinkSocket::open(NETLINK_ROUTE)?.dump(RTM_GETRULE, &[0; HEADER]) {
+    let request = requests::encode(&Message::GetRule(RuleMessage::default()), 0);
+    match RouteSocket::open()?.dump(&request, parse) {
         // The kernel has no policy routing.
-        Err(error) if error.raw_os_error() == Some(Errno::EOPNOTSUPP as i32) => Vec::new(),
-        listed => listed?,
-    };
-    Ok(listed.iter().filter_map(|(_, body)| parse(body)).collect())
+        Err(error) if is_one_of(&error, &[Errno::EOPNOTSUPP]) => Ok(Vec::new()),
+        listed => listed,
+    }
 }
 
 /// Makes `wanted` the only ones among the `installed` rules whose mark has this highest byte.
 pub(crate) fn sync(installed: &[RoutingRule], mark_byte: u8, wanted: &[RoutingRule]) -> io::Result<()> {
-    let is_managed = |rule: &&RoutingRule| match rule.selector {
-        RuleSelector::Mark { value, .. } => value.to_be_bytes()[0] == mark_byte,
-        RuleSelector::Source(_) => false,
-    };
-    let stale = installed.iter().filter(is_managed).filter(|rule| !wanted.contains(rule));
-    let missing = wanted.iter().filter(|rule| !installed.contains(rule));
-    let deletions = stale.map(|rule| (RTM_DELRULE, 0, rule));
-    for (kind, flags, rule) in deletions.chain(missing.map(|rule| (RTM_NEWRULE, CREATE | EXCLUSIVE, rule))) {
-        NetlinkSocket::open(NETLINK_ROUTE)?.request(&Request { kind, flags, body: encode(rule) })?;
+    let mut changes = Vec::new();
+    for rule in installed {
+        if has_mark_byte(rule, mark_byte) && !wanted.contains(rule) {
+            changes.push(requests::encode(&Message::DelRule(to_message(rule)), 0));
+        }
+    }
+    for rule in wanted {
+        if !installed.contains(rule) {
+            changes.push(requests::encode(&Message::NewRule(to_message(rule)), IfExists::Fail.flags()));
+        }
+    }
+    if changes.is_empty() {
+        return Ok(());
+    }
+    let mut socket = RouteSocket::open()?;
+    for change in &changes {
+        socket.apply(change)?;
     }
     Ok(())
 }
 
-fn encode(rule: &RoutingRule) -> Vec<u8> {
-    let mut body = vec![0; HEADER];
-    body[0] = address_family(rule.family);
-    body[7] = if matches!(rule.action, RuleAction::Goto(_)) { FR_ACT_GOTO } else { FR_ACT_TO_TBL };
-    put_attribute(&mut body, FRA_PROTOCOL, &[ROUTE_PROTOCOL]);
-    let mut numbers = vec![(FRA_PRIORITY, rule.priority)];
-    if let RuleSelector::Mark { value, mask, interface } = &rule.selector {
-        numbers.extend([(FRA_FWMARK, *value), (FRA_FWMASK, *mask)]);
-        if let Some(name) = interface {
-            put_string(&mut body, FRA_IIFNAME, name);
-        }
+fn has_mark_byte(rule: &RoutingRule, mark_byte: u8) -> bool {
+    match rule.selector {
+        RuleSelector::Mark { value, .. } => value.to_be_bytes()[0] == mark_byte,
+        RuleSelector::Source(_) => false,
     }
-    match rule.action {
-        RuleAction::Lookup(table) => numbers.push((FRA_TABLE, table)),
-        RuleAction::LookupWithoutDefault(table) => numbers.extend([(FRA_TABLE, table), (FRA_SUPPRESS_PREFIXLEN, 0)]),
-        RuleAction::Goto(priority) => numbers.push((FRA_GOTO, priority)),
-    }
-    for (kind, value) in numbers {
-        put_attribute(&mut body, kind, &value.to_ne_bytes());
-    }
-    body
 }
 
+/// Describes one of Fairlead's rules, which all select by mark.
+fn to_message(rule: &RoutingRule) -> RuleMessage {
+    let mut message = RuleMessage::default();
+    message.header.family = requests::address_family(rule.family);
+    let attributes = &mut message.attributes;
+    attributes.push(RuleAttribute::Protocol(ROUTE_PROTOCOL.into()));
+    attributes.push(RuleAttribute::Priority(rule.priority));
+    if let RuleSelector::Mark { value, mask, interface } = &rule.selector {
+        attributes.push(RuleAttribute::FwMark(*value));
+        attributes.push(RuleAttribute::FwMask(*mask));
+        attributes.extend(interface.clone().map(RuleAttribute::Iifname));
+    }
+    match rule.action {
+        RuleAction::Lookup(table) => {
+            message.header.action = KernelAction::ToTable;
+            attributes.push(RuleAttribute::Table(table));
+        }
+        RuleAction::LookupWithoutDefault(table) => {
+            message.header.action = KernelAction::ToTable;
+            attributes.push(RuleAttribute::Table(table));
+            // The kernel discards a result whose prefix is no longer than this.
+            attributes.push(RuleAttribute::SuppressPrefixLen(0));
+        }
+        RuleAction::Goto(priority) => {
+            message.header.action = KernelAction::Goto;
+            attributes.push(RuleAttribute::Goto(priority));
+        }
+    }
+    message
+}
+
+/// Decodes a rule of one of the two forms that [`list`] returns.
 fn parse(body: &[u8]) -> Option<RoutingRule> {
-    let (header, fields) = body.split_at_checked(HEADER)?;
-    let number = |kind| parse_u32(find_attribute(fields, kind));
-    let family = match header[0] {
-        AF_INET => Family::V4,
-        AF_INET6 => Family::V6,
+    // The crate decodes every attribute of these forms, so a rule that it rejects has neither.
+    let message = RuleMessage::parse(body).ok()?;
+    let family = match message.header.family {
+        AddressFamily::Inet => Family::V4,
+        AddressFamily::Inet6 => Family::V6,
         _ => return None,
     };
-    let action = match (header[7], find_attribute(fields, FRA_SUPPRESS_PREFIXLEN)) {
-        (FR_ACT_GOTO, _) => RuleAction::Goto(number(FRA_GOTO)),
-        (FR_ACT_TO_TBL, [0, 0, 0, 0]) => RuleAction::LookupWithoutDefault(number(FRA_TABLE)),
-        (FR_ACT_TO_TBL, _) => RuleAction::Lookup(number(FRA_TABLE)),
+    // The kernel omits a priority of 0.
+    let mut priority = 0;
+    let mut table = 0;
+    let mut goto_target = 0;
+    let mut skips_default = false;
+    let mut is_ours = false;
+    for attribute in &message.attributes {
+        match attribute {
+            RuleAttribute::Priority(value) => priority = *value,
+            RuleAttribute::Table(value) => table = *value,
+            RuleAttribute::Goto(value) => goto_target = *value,
+            RuleAttribute::SuppressPrefixLen(length) => skips_default = *length == 0,
+            RuleAttribute::Protocol(protocol) => is_ours = u8::from(*protocol) == ROUTE_PROTOCOL,
+            _ => {}
+        }
+    }
+    let action = match message.header.action {
+        KernelAction::Goto => RuleAction::Goto(goto_target),
+        KernelAction::ToTable if skips_default => RuleAction::LookupWithoutDefault(table),
+        KernelAction::ToTable => RuleAction::Lookup(table),
         _ => return None,
     };
-    let selector = if find_attribute(fields, FRA_PROTOCOL) == [ROUTE_PROTOCOL] {
-        let interface = Some(parse_string(find_attribute(fields, FRA_IIFNAME))).filter(|name| !name.is_empty());
-        RuleSelector::Mark { value: number(FRA_FWMARK), mask: number(FRA_FWMASK), interface }
-    } else {
-        // The header has the type of service, and flags such as "not".
-        let is_plain = header[3] == 0 && header[8..] == [0; 4];
-        let is_plain = is_plain && attributes(fields).all(|(kind, _)| PLAIN.contains(&kind));
-        let source = IpNet::new(parse_address(find_attribute(fields, FRA_SRC))?, header[2]).ok();
-        RuleSelector::Source(source.filter(|_| is_plain)?.trunc())
-    };
-    Some(RoutingRule { family, priority: number(FRA_PRIORITY), selector, action })
+    let selector = if is_ours { mark_selector(&message) } else { source_selector(&message)? };
+    Some(RoutingRule { family, priority, selector, action })
+}
+
+fn mark_selector(message: &RuleMessage) -> RuleSelector {
+    let mut value = 0;
+    let mut mask = 0;
+    let mut interface = None;
+    for attribute in &message.attributes {
+        match attribute {
+            RuleAttribute::FwMark(mark) => value = *mark,
+            RuleAttribute::FwMask(bits) => mask = *bits,
+            RuleAttribute::Iifname(name) => interface = Some(name.clone()),
+            _ => {}
+        }
+    }
+    RuleSelector::Mark { value, mask, interface }
+}
+
+/// Returns `None` unless the rule selects by source and by nothing else.
+fn source_selector(message: &RuleMessage) -> Option<RuleSelector> {
+    // The header can select by type of service, and has flags such as "not".
+    if message.header.tos != 0 || !message.header.flags.is_empty() {
+        return None;
+    }
+    let mut source = None;
+    for attribute in &message.attributes {
+        match attribute {
+            RuleAttribute::Source(ip) => source = Some(*ip),
+            // These do not narrow the selection.
+            RuleAttribute::Priority(_)
+            | RuleAttribute::SuppressPrefixLen(_)
+            | RuleAttribute::Table(_)
+            | RuleAttribute::Protocol(_) => {}
+            _ => return None,
+        }
+    }
+    let prefix = IpNet::new(source?, message.header.src_len).ok()?;
+    Some(RuleSelector::Source(prefix.trunc()))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kernel::linux::wire::{put_attribute, put_string};
+
+    const AF_INET: u8 = 2;
+    const FR_ACT_TO_TBL: u8 = 1;
+    const FRA_SRC: u16 = 2;
+    const FRA_IIFNAME: u16 = 3;
+    const FRA_TABLE: u16 = 15;
+
+    fn encode(rule: &RoutingRule) -> Vec<u8> {
+        requests::encode(&Message::NewRule(to_message(rule)), 0).body
+    }
 
     #[test]
     fn own_rules_round_trip() {
