@@ -304,8 +304,11 @@ fn default_gateways(snapshot: &Snapshot) -> BTreeSet<DefaultGateway> {
         if route.destination.prefix_len() != 0 {
             continue;
         }
-        if let Some(ip) = route.next_hop.gateway {
-            gateways.insert(DefaultGateway { metric: route.metric, interface: route.next_hop.interface, ip });
+        // A multipath route has a gateway for each next hop, and each may be on another interface.
+        for hop in route.next_hops() {
+            if let Some(ip) = hop.gateway {
+                gateways.insert(DefaultGateway { metric: route.metric, interface: hop.interface, ip });
+            }
         }
     }
     gateways
@@ -375,6 +378,23 @@ pub(super) mod tests {
         ];
         let names: Vec<String> = interfaces(&links).report().into_iter().map(|interface| interface.name).collect();
         assert_eq!(names, ["bond0.7", "br-lan", "bond0"]);
+    }
+
+    #[test]
+    fn each_next_hop_of_a_default_route_is_a_gateway_of_its_interface() {
+        use crate::kernel::snapshot::{NextHop, RouteEntry};
+        let link = snapshot::Link { mac: Some([2; 6]), uses_arp: true, ..snapshot::Link::default() };
+        let hop = |interface, gateway: &str| NextHop { interface, gateway: gateway.parse().ok() };
+        let route = |net: &str, metric| RouteEntry { metric, ..RouteEntry::new(net.parse().unwrap(), 4) };
+        let routes = vec![
+            RouteEntry { next_hop: hop(1, "192.0.2.1"), ..route("10.0.0.0/8", 0) },
+            RouteEntry { next_hop: hop(1, "192.0.2.2"), ..route("0.0.0.0/0", 200) },
+            RouteEntry { multipath: vec![hop(1, "192.0.2.3"), hop(2, "198.51.100.1")], ..route("0.0.0.0/0", 100) },
+        ];
+        let links = [(1, link.clone()), (2, link)].into();
+        let interfaces = Interfaces::from_snapshot(&Snapshot { links, routes, ..Snapshot::default() });
+        let gateways = [1, 2].map(|index| interfaces.gateway(index, false).unwrap().to_string());
+        assert_eq!(gateways, ["192.0.2.3", "198.51.100.1"]);
     }
 
     #[test]

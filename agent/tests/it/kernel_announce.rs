@@ -9,6 +9,7 @@ use fairlead_proto::model::assignment;
 use fairlead_proto::v1::agent_message::Kind;
 use fairlead_proto::v1::{AddressAssignment, FailoverSupport, NodeDelta, ServiceItem, ViewConfirmed, server_message};
 use lan::Lan;
+use std::collections::BTreeSet;
 use std::fmt::Debug;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::{Duration, Instant};
@@ -357,6 +358,28 @@ fn arp_table_silences_kernel_only_for_pool_addresses() {
     lan.inside("n2", || std::net::UdpSocket::bind((V4, 0)).unwrap().send_to(b"", "192.0.2.3:9").unwrap());
     assert!(!capture.claims(V4).contains(&"n2"), "the kernel's own request must not claim the address");
     assert!(lan.run("n2", "ip neighbor show 192.0.2.3").contains("lladdr"));
+}
+
+#[test]
+fn holder_probes_the_gateway_of_a_multipath_route() {
+    let lan = Lan::build("g");
+    // The first next hop is on another interface, and the second is the client.
+    lan.run("n1", "ip link add other up type veth peer name other-end");
+    lan.run("n1", "ip link set other-end up");
+    lan.run("n1", "ip address add 198.51.100.1/24 dev other");
+    lan.run("n1", "ip address add 2001:db8:1::1/64 dev other nodad");
+    let n1 = Node::start(&lan, "n1", Mode::Nftables);
+    n1.apply(WEB.view(1));
+    eventually("the packet sockets", true, || packet_sockets(&lan, "n1") > 0);
+    let capture = lan.capture();
+    lan.run("n1", "ip -4 route add default nexthop via 198.51.100.3 nexthop via 192.0.2.3");
+    lan.run("n1", "ip -6 route add default nexthop via 2001:db8:1::3 nexthop via 2001:db8::3");
+    // The client sends nothing, so n1 has no other reason to ask for it.
+    let mut asked = BTreeSet::new();
+    eventually("the gateways that are probed", [true, true], || {
+        asked.extend(capture.solicited());
+        BOTH.map(|ip| asked.contains(&host_address(ip, "3").parse().unwrap()))
+    });
 }
 
 #[test]

@@ -104,6 +104,20 @@ impl Lan {
 }
 
 impl Capture {
+    /// Returns the addresses that ARP requests and neighbor solicitations have asked for since the last call.
+    pub fn solicited(&self) -> Vec<IpAddr> {
+        let mut targets = Vec::new();
+        let mut frame = [0; 128];
+        while (&self.0).read(&mut frame).is_ok() {
+            if frame[12..14] == [8, 6] && frame[21] == 1 {
+                targets.push(<[u8; 4]>::try_from(&frame[38..42]).unwrap().into());
+            } else if (frame[12], frame[20], frame[54]) == (0x86, 58, 135) {
+                targets.push(<[u8; 16]>::try_from(&frame[62..78]).unwrap().into());
+            }
+        }
+        targets
+    }
+
     /// Waits for late frames, and returns the nodes that have presented `ip` as theirs.
     pub fn claims(mut self, ip: IpAddr) -> Vec<&'static str> {
         std::thread::sleep(QUIET);
