@@ -2,6 +2,7 @@
 //!
 //! Invariant: two nodes choose the same transport towards each other, because both decide from the same two reports.
 
+use crate::plan::Family;
 use fairlead_proto::model::pod_network::{
     VXLAN_DEVICE, VXLAN_PORT, WIREGUARD_DEVICE, WIREGUARD_PORT, can_use, of_item, parse_cidrs,
 };
@@ -12,15 +13,20 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 /// The bytes that WireGuard adds over IPv6, which is more than any other transport does.
 const MAX_OVERHEAD: u32 = 80;
+/// The bytes that VXLAN adds: the outer IP header, and 30 for the UDP, VXLAN and inner Ethernet headers.
+const VXLAN_IPV4_OVERHEAD: u32 = 50;
+const VXLAN_IPV6_OVERHEAD: u32 = 70;
 const ETHERNET_MTU: u32 = 1_500;
 /// A node that reports less than IPv6's minimum does not lower the others' MTU.
 const MIN_MTU: u32 = 1_280;
 
 pub(super) type Mac = [u8; 6];
+/// A WireGuard key.
 pub(super) type Key = [u8; 32];
 
 /// What the view says about the network.
 pub(super) enum Intent {
+    /// No node is in the network.
     Off,
     /// The network is on, but this node is not in it yet, or its Node was deleted. Nothing is changed.
     Unknown,
@@ -35,7 +41,11 @@ pub(super) enum Intent {
 /// The device that carries the traffic that is not routed directly. It has the first address of each of the node's ranges.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Tunnel {
-    Vxlan { local: IpAddr, mac: Mac },
+    /// `local` is the node's first address, which the outer packets come from.
+    Vxlan {
+        local: IpAddr,
+        mac: Mac,
+    },
     WireGuard,
 }
 
@@ -54,7 +64,9 @@ pub(super) enum Via {
 pub(super) struct WireGuardPeer {
     /// `None` for a node behind NAT, which has to send first.
     pub endpoint: Option<SocketAddr>,
+    /// The ranges that are sent to the peer, and that its packets may come from.
     pub allowed: BTreeSet<IpNet>,
+    /// The interval of the packets that keep this node's NAT mapping open, or 0.
     pub keepalive_seconds: u16,
 }
 
@@ -63,22 +75,27 @@ pub(super) struct WireGuardPeer {
 pub(super) struct Peer {
     /// Its address outside the pod network.
     pub address: Option<IpAddr>,
+    /// Its ranges in the families that this host can use.
     pub cidrs: Vec<IpNet>,
 }
 
 /// The desired state of this host.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Plan {
+    /// The ranges of the whole network.
     pub cluster_cidrs: Vec<IpNet>,
+    /// This node's ranges.
     pub cidrs: Vec<IpNet>,
     pub tunnel: Tunnel,
     /// The MTU between the hosts.
     pub path_mtu: u32,
     /// The MTU of this node's interface, or 0.
     pub link_mtu: u32,
+    /// The other nodes by name.
     pub peers: BTreeMap<String, Peer>,
     /// A range of a peer is missing if the peer has no usable address or key.
     pub routes: BTreeMap<IpNet, Via>,
+    /// The MAC address behind each made-up gateway of [`Via::Vxlan`].
     pub neighbours: BTreeMap<IpAddr, Mac>,
     /// The VXLAN device's forwarding database.
     pub remotes: BTreeMap<Mac, IpAddr>,
@@ -89,23 +106,88 @@ pub(super) struct Plan {
     pub has_nat: bool,
 }
 
+/// What a node has reported about its host, with the addresses parsed.
+struct Host {
+    report: PodNetworkReport,
+    /// The node's addresses, each with the prefix length of its Ethernet subnet.
+    subnets: Vec<IpNet>,
+}
+
 impl Tunnel {
     pub fn device(self) -> &'static str {
-        if self == Self::WireGuard { WIREGUARD_DEVICE } else { VXLAN_DEVICE }
+        match self {
+            Self::Vxlan { .. } => VXLAN_DEVICE,
+            Self::WireGuard => WIREGUARD_DEVICE,
+        }
     }
 
+    /// Returns the UDP port of the outer packets.
     pub fn port(self) -> u16 {
-        if self == Self::WireGuard { WIREGUARD_PORT } else { VXLAN_PORT }
+        match self {
+            Self::Vxlan { .. } => VXLAN_PORT,
+            Self::WireGuard => WIREGUARD_PORT,
+        }
+    }
+}
+
+impl Host {
+    fn of(member: &NodeNetwork) -> Self {
+        let report = member.report.clone().unwrap_or_default();
+        let subnets = parse_cidrs(&report.subnets);
+        Self { report, subnets }
+    }
+
+    fn addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.subnets.iter().map(IpNet::addr)
+    }
+
+    /// Returns the first address in a family that `other` has too.
+    fn address_reachable_from(&self, other: &Self) -> Option<IpAddr> {
+        self.addresses().find(|ip| other.addresses().any(|theirs| is_same_family(*ip, theirs)))
+    }
+
+    /// Returns the first address of `family` that is in one subnet with an address of `other`.
+    fn address_adjacent_to(&self, other: &Self, family: Family) -> Option<IpAddr> {
+        for subnet in &self.subnets {
+            // The prefix lengths may differ. Both nodes must see each other as neighbours, or only one of them would
+            // route directly.
+            let is_mutual = |theirs: &IpNet| theirs.contains(&subnet.addr()) && subnet.contains(&theirs.addr());
+            if Family::from_ip(subnet.addr()) == family && other.subnets.iter().any(is_mutual) {
+                return Some(subnet.addr());
+            }
+        }
+        None
+    }
+
+    /// Whether its agent has `--wireguard-keepalive` or `--wireguard-endpoint`.
+    fn is_behind_nat(&self) -> bool {
+        self.report.keepalive_seconds > 0 || !self.report.endpoint.is_empty()
+    }
+
+    /// Returns where `other` sends WireGuard's packets for this host, or `None` if it has to wait for this host.
+    fn wireguard_endpoint(&self, other: &Self) -> Option<SocketAddr> {
+        // The text is empty unless a port is forwarded to the host.
+        if let Ok(forwarded) = self.report.endpoint.parse() {
+            return Some(forwarded);
+        }
+        if self.report.keepalive_seconds > 0 {
+            return None;
+        }
+        let address = self.address_reachable_from(other)?;
+        Some(SocketAddr::new(address, WIREGUARD_PORT))
     }
 }
 
 impl Plan {
+    /// Returns the MTU of the tunnel device.
     pub fn tunnel_mtu(&self) -> u32 {
-        match self.tunnel {
-            Tunnel::Vxlan { local: IpAddr::V4(_), .. } => self.path_mtu - 50,
-            Tunnel::Vxlan { .. } => self.path_mtu - 70,
-            Tunnel::WireGuard => self.container_mtu(),
-        }
+        let overhead = match self.tunnel {
+            Tunnel::Vxlan { local: IpAddr::V4(_), .. } => VXLAN_IPV4_OVERHEAD,
+            Tunnel::Vxlan { local: IpAddr::V6(_), .. } => VXLAN_IPV6_OVERHEAD,
+            // One device serves peers of both families.
+            Tunnel::WireGuard => MAX_OVERHEAD,
+        };
+        self.path_mtu - overhead
     }
 
     /// An engine cannot change a network's MTU later, so this one fits every transport.
@@ -117,116 +199,189 @@ impl Plan {
         self.routes.values().any(|via| !matches!(via, Via::Direct(_)))
     }
 
-    /// Describes how a packet to `address` travels, if that is an address of the network.
-    pub fn describe_route(&self, address: IpAddr) -> Option<String> {
-        let containing = |cidrs: &[IpNet]| cidrs.iter().find(|cidr| cidr.contains(&address)).copied();
-        if let Some(cidr) = containing(&self.cidrs) {
-            return Some(format!("{address} is in this node's pod range {cidr}"));
-        }
-        let Some((name, cidr)) = self.peers.iter().find_map(|(name, peer)| Some((name, containing(&peer.cidrs)?)))
-        else {
-            return containing(&self.cluster_cidrs).map(|_| format!("{address} is in no node's pod range"));
-        };
-        let way = match self.routes.get(&cidr) {
-            Some(Via::Direct(gateway)) => format!("a direct route via {gateway}"),
-            Some(Via::Vxlan(_)) => format!("VXLAN ({VXLAN_DEVICE})"),
-            Some(Via::WireGuard) => format!("WireGuard ({WIREGUARD_DEVICE})"),
-            None => return Some(format!("{address} is on node {name}, to which this node has no route")),
-        };
-        Some(format!("{address} is on node {name} ({cidr}), reached by {way}"))
+    pub fn has_direct_routes(&self) -> bool {
+        self.routes.values().any(|via| matches!(via, Via::Direct(_)))
     }
 
-    fn add_peer(&mut self, name: &str, peer: &NodeNetwork, own: &PodNetworkReport, may_route_directly: bool) {
-        let (mut cidrs, report) = (parse_cidrs(&peer.cidrs), peer.report.clone().unwrap_or_default());
+    /// Describes how a packet to `address` travels, if that is an address of the network.
+    pub fn describe_route(&self, address: IpAddr) -> Option<String> {
+        if let Some(cidr) = range_containing(&self.cidrs, address) {
+            return Some(format!("{address} is in this node's pod range {cidr}"));
+        }
+        for (name, peer) in &self.peers {
+            let Some(cidr) = range_containing(&peer.cidrs, address) else {
+                continue;
+            };
+            let way = match self.routes.get(&cidr) {
+                Some(Via::Direct(gateway)) => format!("a direct route via {gateway}"),
+                Some(Via::Vxlan(_)) => format!("VXLAN ({VXLAN_DEVICE})"),
+                Some(Via::WireGuard) => format!("WireGuard ({WIREGUARD_DEVICE})"),
+                None => return Some(format!("{address} is on node {name}, to which this node has no route")),
+            };
+            return Some(format!("{address} is on node {name} ({cidr}), reached by {way}"));
+        }
+        if range_containing(&self.cluster_cidrs, address).is_some() {
+            return Some(format!("{address} is in no node's pod range"));
+        }
+        None
+    }
+
+    /// Adds another node, and the way to each of its ranges.
+    fn add_peer(&mut self, name: &str, member: &NodeNetwork, own: &Host, transport: PodTransport) {
+        let host = Host::of(member);
+        let mut cidrs = parse_cidrs(&member.cidrs);
+        // The peer derives its MAC address from all its ranges, including those that this host cannot use.
         let mac = mac_of(&cidrs);
-        cidrs.retain(|cidr| can_use(own, cidr));
-        let (subnets, own_subnets) = (parse_cidrs(&report.subnets), parse_cidrs(&own.subnets));
-        let shares_family = |subnet: &&IpNet| own_subnets.iter().any(|own| is_same_family(own.addr(), subnet.addr()));
-        let address = subnets.iter().find(shares_family).map(IpNet::addr);
-        self.peers.insert(name.to_owned(), Peer { address, cidrs: cidrs.clone() });
-        let Tunnel::Vxlan { local, .. } = self.tunnel else {
-            let Ok(key) = Key::try_from(report.public_key.as_slice()) else { return };
-            let default =
-                address.filter(|_| report.keepalive_seconds == 0).map(|ip| SocketAddr::new(ip, WIREGUARD_PORT));
-            self.has_nat |= report.keepalive_seconds > 0 || !report.endpoint.is_empty();
-            self.routes.extend(cidrs.iter().map(|cidr| (*cidr, Via::WireGuard)));
-            let keepalive_seconds = u16::try_from(own.keepalive_seconds).unwrap_or(u16::MAX);
-            let (endpoint, allowed) = (report.endpoint.parse().ok().or(default), cidrs.into_iter().collect());
-            self.wireguard_peers.insert(key, WireGuardPeer { endpoint, allowed, keepalive_seconds });
-            return;
-        };
-        let is_adjacent = |subnet: &&IpNet| {
-            own_subnets.iter().any(|own| own.contains(&subnet.addr()) && subnet.contains(&own.addr()))
-        };
-        // Each device has the family of its node's first address.
-        let remote = subnets.first().map(IpNet::addr).filter(|remote| is_same_family(*remote, local));
-        for cidr in cidrs {
-            let mut adjacent = subnets.iter().filter(is_adjacent).map(IpNet::addr);
-            if let Some(gateway) = adjacent.find(|ip| may_route_directly && is_same_family(*ip, cidr.addr())) {
-                self.routes.insert(cidr, Via::Direct(gateway));
-            } else if let Some(remote) = remote {
-                let gateway = if cidr.addr().is_ipv4() { cidr.network() } else { link_local(mac) };
-                self.routes.insert(cidr, Via::Vxlan(gateway));
-                self.neighbours.insert(gateway, mac);
-                self.remotes.insert(mac, remote);
+        cidrs.retain(|cidr| can_use(&own.report, cidr));
+
+        if self.tunnel == Tunnel::WireGuard {
+            self.add_wireguard_peer(&cidrs, &host, own);
+        } else {
+            for cidr in &cidrs {
+                let adjacent = host.address_adjacent_to(own, Family::from_ip(cidr.addr()));
+                if transport == PodTransport::Auto
+                    && let Some(gateway) = adjacent
+                {
+                    self.routes.insert(*cidr, Via::Direct(gateway));
+                } else {
+                    self.add_vxlan_route(*cidr, mac, &host);
+                }
             }
         }
+        let address = host.address_reachable_from(own);
+        self.peers.insert(name.to_owned(), Peer { address, cidrs });
+    }
+
+    /// Routes the ranges of a peer through WireGuard, unless it has no key.
+    fn add_wireguard_peer(&mut self, cidrs: &[IpNet], peer: &Host, own: &Host) {
+        // A node reports its key only after its own plan has asked for WireGuard.
+        let Ok(key) = Key::try_from(peer.report.public_key.as_slice()) else {
+            return;
+        };
+        if peer.is_behind_nat() {
+            self.has_nat = true;
+        }
+        for cidr in cidrs {
+            self.routes.insert(*cidr, Via::WireGuard);
+        }
+        let settings = WireGuardPeer {
+            endpoint: peer.wireguard_endpoint(own),
+            allowed: cidrs.iter().copied().collect(),
+            keepalive_seconds: u16::try_from(own.report.keepalive_seconds).unwrap_or(u16::MAX),
+        };
+        self.wireguard_peers.insert(key, settings);
+    }
+
+    /// Routes a range to the VXLAN device of a peer, which has the address `mac`, if the two devices can talk.
+    fn add_vxlan_route(&mut self, cidr: IpNet, mac: Mac, peer: &Host) {
+        let Tunnel::Vxlan { local, .. } = self.tunnel else {
+            return;
+        };
+        // Each device has the family of its node's first address.
+        let Some(remote) = peer.addresses().next() else {
+            return;
+        };
+        if !is_same_family(remote, local) {
+            return;
+        }
+        let gateway = if cidr.addr().is_ipv4() { cidr.network() } else { link_local(mac) };
+        self.routes.insert(cidr, Via::Vxlan(gateway));
+        self.neighbours.insert(gateway, mac);
+        self.remotes.insert(mac, remote);
     }
 }
 
 /// Returns what the view asks of the node `name`.
 pub(super) fn intent(nodes: &BTreeMap<String, NodeItem>, name: &str) -> Intent {
-    let members: BTreeMap<&str, NodeNetwork> =
-        nodes.iter().filter_map(|(name, item)| Some((name.as_str(), of_item(item)?))).collect();
-    let Some(own) = members.get(name) else { return if members.is_empty() { Intent::Off } else { Intent::Unknown } };
-    let (settings, report) = (own.settings.clone().unwrap_or_default(), own.report.clone().unwrap_or_default());
-    let cidrs = parse_cidrs(&own.cidrs);
-    let is_encrypted = settings.transport() == PodTransport::Wireguard;
-    let excluded = |reason: &str| Intent::Excluded {
-        reason: reason.to_owned(),
-        encrypted: if is_encrypted { parse_cidrs(&settings.cidrs) } else { Vec::new() },
+    let mut members: BTreeMap<&str, NodeNetwork> = BTreeMap::new();
+    for (node, item) in nodes {
+        if let Some(member) = of_item(item) {
+            members.insert(node, member);
+        }
+    }
+    if members.is_empty() {
+        return Intent::Off;
+    }
+    let Some(own) = members.get(name) else {
+        return Intent::Unknown;
     };
+
+    let settings = own.settings.clone().unwrap_or_default();
+    let transport = settings.transport();
+    let is_encrypted = transport == PodTransport::Wireguard;
+    let cluster_cidrs = parse_cidrs(&settings.cidrs);
+    let excluded = |reason: &str| {
+        let encrypted = if is_encrypted { cluster_cidrs.clone() } else { Vec::new() };
+        Intent::Excluded { reason: reason.to_owned(), encrypted }
+    };
+    let cidrs = parse_cidrs(&own.cidrs);
     if cidrs.is_empty() {
         return excluded(&own.problem);
     }
-    let Some(local) = parse_cidrs(&report.subnets).first().map(IpNet::addr) else {
+    let host = Host::of(own);
+    let Some(local) = host.addresses().next() else {
         return excluded("it has no address that other nodes can reach");
     };
-    let with_ranges = || members.iter().filter(|(_, member)| !member.cidrs.is_empty());
-    let reported = with_ranges().filter_map(|(_, member)| Some(member.report.as_ref()?.mtu));
-    let lowest = reported.filter(|mtu| *mtu >= MIN_MTU).min().unwrap_or(ETHERNET_MTU);
+
+    // A node without a range carries no traffic, so it is no peer and does not lower the MTU.
+    members.retain(|_, member| !member.cidrs.is_empty());
+    let tunnel = if is_encrypted { Tunnel::WireGuard } else { Tunnel::Vxlan { local, mac: mac_of(&cidrs) } };
     let mut plan = Plan {
-        cluster_cidrs: parse_cidrs(&settings.cidrs),
-        tunnel: if is_encrypted { Tunnel::WireGuard } else { Tunnel::Vxlan { local, mac: mac_of(&cidrs) } },
+        cluster_cidrs,
         cidrs,
-        path_mtu: if settings.mtu == 0 { lowest } else { settings.mtu.max(MIN_MTU) },
-        link_mtu: report.mtu,
+        tunnel,
+        path_mtu: path_mtu(settings.mtu, &members),
+        link_mtu: host.report.mtu,
         peers: BTreeMap::new(),
         routes: BTreeMap::new(),
         neighbours: BTreeMap::new(),
         remotes: BTreeMap::new(),
         wireguard_peers: BTreeMap::new(),
-        node_addresses: nodes.values().flat_map(|item| &item.addresses).filter_map(|text| text.parse().ok()).collect(),
-        has_nat: report.keepalive_seconds > 0 || !report.endpoint.is_empty(),
+        node_addresses: node_addresses(nodes),
+        has_nat: host.is_behind_nat(),
     };
-    for (other, peer) in with_ranges().filter(|(other, _)| **other != name) {
-        plan.add_peer(other, peer, &report, settings.transport() == PodTransport::Auto);
+    for (other, member) in &members {
+        if *other != name {
+            plan.add_peer(other, member, &host, transport);
+        }
     }
     Intent::On(Box::new(plan))
 }
 
+/// Returns the configured MTU or, if that is 0, the lowest that a member has reported.
+fn path_mtu(configured: u32, members: &BTreeMap<&str, NodeNetwork>) -> u32 {
+    if configured != 0 {
+        return configured.max(MIN_MTU);
+    }
+    let reports = members.values().filter_map(|member| member.report.as_ref());
+    let usable = reports.map(|report| report.mtu).filter(|mtu| *mtu >= MIN_MTU);
+    usable.min().unwrap_or(ETHERNET_MTU)
+}
+
+fn node_addresses(nodes: &BTreeMap<String, NodeItem>) -> BTreeSet<IpAddr> {
+    let texts = nodes.values().flat_map(|item| &item.addresses);
+    // Text that is no IP address cannot be the source of a packet.
+    texts.filter_map(|text| text.parse().ok()).collect()
+}
+
+fn range_containing(cidrs: &[IpNet], address: IpAddr) -> Option<IpNet> {
+    cidrs.iter().copied().find(|cidr| cidr.contains(&address))
+}
+
 pub(super) fn is_same_family(first: IpAddr, second: IpAddr) -> bool {
-    first.is_ipv4() == second.is_ipv4()
+    Family::from_ip(first) == Family::from_ip(second)
 }
 
 /// Derives the MAC address of a node's VXLAN device from its lowest range, so that nodes need not exchange it.
 fn mac_of(cidrs: &[IpNet]) -> Mac {
+    // A first byte of 2 or 6 marks a locally administered unicast address. IPv4 ranges sort before IPv6 ranges.
     match cidrs.iter().min().map(IpNet::network) {
         Some(IpAddr::V4(network)) => {
             let [a, b, c, d] = network.octets();
             [2, 4, a, b, c, d]
         }
         Some(IpAddr::V6(network)) => {
+            // The nodes' ranges differ in the last bytes of their /64 prefixes.
             let [_, _, _, a, b, c, d, e, ..] = network.octets();
             [6, a, b, c, d, e]
         }
@@ -234,10 +389,12 @@ fn mac_of(cidrs: &[IpNet]) -> Mac {
     }
 }
 
-/// The kernel accepts a link-local gateway whatever other routes the host has.
+/// Returns the address in fe80::/64 that ends with `mac`. The kernel accepts a link-local gateway whatever other routes
+/// the host has.
 fn link_local(mac: Mac) -> IpAddr {
-    let suffix = mac.iter().fold(0, |sum, byte| sum << 8 | u128::from(*byte));
-    Ipv6Addr::from(0xfe80 << 112 | suffix).into()
+    let mut octets = Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0).octets();
+    octets[10..].copy_from_slice(&mac);
+    octets.into()
 }
 
 #[cfg(test)]

@@ -16,82 +16,155 @@ use netlink_packet_wireguard::{
 use netlink_sys::protocols::NETLINK_GENERIC;
 use std::collections::BTreeMap;
 use std::fmt::Debug;
+use std::fs::File;
 use std::io;
 use std::path::Path;
 use x25519_dalek::{PublicKey, StaticSecret};
 
 const KEY_FILE: &str = "wireguard.key";
+/// A key takes 45 bytes, so a longer file is damaged.
+const MAX_KEY_FILE_BYTES: u64 = 1_024;
 /// The generic netlink family that resolves the names of the others.
 const CONTROL_FAMILY: u16 = 0x10;
 /// An attribute holds at most 64 KiB.
 const PEERS_PER_MESSAGE: usize = 100;
 
+/// The WireGuard device, behind a generic netlink socket.
+struct Device {
+    socket: NetlinkSocket,
+    /// The number that the kernel has assigned to WireGuard's messages.
+    family: u16,
+    index: u32,
+}
+
 /// Reads the private key, or creates one if the file is missing or damaged. Peers follow a new key by themselves.
 pub(super) fn load_or_create_key(state_dir: &Path) -> io::Result<StaticSecret> {
     let path = state_dir.join(KEY_FILE);
-    let text = match std::fs::File::open(&path).and_then(|file| fairlead_proto::text::read(file, 1_024)) {
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) => String::new(),
-        text => text?,
-    };
-    if let Some(key) = BASE64.decode(text.trim().as_bytes()).ok().and_then(|bytes| Key::try_from(bytes).ok()) {
+    if let Some(key) = read_key(&path)? {
         return Ok(key.into());
     }
     let key: Key = rand::random();
-    fairlead_proto::fs::write_private(&path, &format!("{}\n", BASE64.encode(&key)))?;
+    let text = format!("{}\n", BASE64.encode(&key));
+    fairlead_proto::fs::write_private(&path, &text)?;
     Ok(key.into())
+}
+
+/// Returns `None` if the file is missing or holds no key. Other errors may pass, and are no reason to replace the key.
+fn read_key(path: &Path) -> io::Result<Option<Key>> {
+    let read = File::open(path).and_then(|file| fairlead_proto::text::read(file, MAX_KEY_FILE_BYTES));
+    let text = match read {
+        Ok(text) => text,
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::InvalidData) => return Ok(None),
+        Err(error) => return Err(error),
+    };
+    let Ok(bytes) = BASE64.decode(text.trim().as_bytes()) else {
+        return Ok(None);
+    };
+    Ok(Key::try_from(bytes).ok())
 }
 
 pub(super) fn public_key(private: &StaticSecret) -> Key {
     PublicKey::from(private).to_bytes()
 }
 
-/// Gives the device this key and these peers. A peer that is right already is not touched, so it keeps its session.
-pub(super) fn sync(device: u32, private: &StaticSecret, wanted: &BTreeMap<Key, Peer>) -> io::Result<()> {
-    let mut socket = NetlinkSocket::open(NETLINK_GENERIC)?;
-    let family = family_id(&mut socket)?;
-    let message = |cmd, attributes: Vec<Attribute>| {
-        encode(family, WireguardMessage { cmd, attributes: [vec![Attribute::IfIndex(device)], attributes].concat() })
-    };
-    let mut attributes = Vec::new();
-    for (kind, body) in socket.dump(family, &message(WireguardCmd::GetDevice, Vec::new()).body)? {
-        attributes.extend(decode::<WireguardMessage>(kind, &body)?.attributes);
+/// Gives the device with this index this key and these peers. A peer that is right already is not touched, so it keeps
+/// its session.
+pub(super) fn sync(index: u32, private: &StaticSecret, wanted: &BTreeMap<Key, Peer>) -> io::Result<()> {
+    let mut device = Device::open(index)?;
+    let settings = device.get()?;
+
+    let has_key = settings.contains(&Attribute::PublicKey(public_key(private)));
+    let has_port = settings.contains(&Attribute::ListenPort(WIREGUARD_PORT));
+    if !has_key || !has_port {
+        device.set(vec![Attribute::PrivateKey(private.to_bytes()), Attribute::ListenPort(WIREGUARD_PORT)])?;
     }
-    let identity = [Attribute::PublicKey(public_key(private)), Attribute::ListenPort(WIREGUARD_PORT)];
-    if !identity.iter().all(|attribute| attributes.contains(attribute)) {
-        let identity = vec![Attribute::PrivateKey(private.to_bytes()), Attribute::ListenPort(WIREGUARD_PORT)];
-        socket.request(&message(WireguardCmd::SetDevice, identity))?;
-    }
-    for peers in changes(&parse_peers(&attributes), wanted).chunks(PEERS_PER_MESSAGE) {
-        socket.request(&message(WireguardCmd::SetDevice, vec![Attribute::Peers(peers.to_vec())]))?;
+    let installed = parse_peers(&settings);
+    for peers in changes(&installed, wanted).chunks(PEERS_PER_MESSAGE) {
+        device.set(vec![Attribute::Peers(peers.to_vec())])?;
     }
     Ok(())
 }
 
+impl Device {
+    fn open(index: u32) -> io::Result<Self> {
+        let mut socket = NetlinkSocket::open(NETLINK_GENERIC)?;
+        let family = family_id(&mut socket)?;
+        Ok(Self { socket, family, index })
+    }
+
+    /// Returns the device's settings and peers.
+    fn get(&mut self) -> io::Result<Vec<Attribute>> {
+        let request = self.request(WireguardCmd::GetDevice, Vec::new());
+        let mut settings = Vec::new();
+        // A device with many peers takes several messages.
+        for (kind, body) in self.socket.dump(request.kind, &request.body)? {
+            let message: WireguardMessage = decode(kind, &body)?;
+            settings.extend(message.attributes);
+        }
+        Ok(settings)
+    }
+
+    /// Changes these settings and peers, and leaves the others as they are.
+    fn set(&mut self, settings: Vec<Attribute>) -> io::Result<()> {
+        let request = self.request(WireguardCmd::SetDevice, settings);
+        self.socket.request(&request)?;
+        Ok(())
+    }
+
+    fn request(&self, cmd: WireguardCmd, settings: Vec<Attribute>) -> Request {
+        let mut attributes = vec![Attribute::IfIndex(self.index)];
+        attributes.extend(settings);
+        encode(self.family, WireguardMessage { cmd, attributes })
+    }
+}
+
+/// Returns the removals and then the updates that turn the `installed` peers into the `wanted` ones.
 fn changes(installed: &BTreeMap<Key, Peer>, wanted: &BTreeMap<Key, Peer>) -> Vec<WireguardPeer> {
-    let removal = |key: &Key| {
-        WireguardPeer(vec![PeerAttribute::PublicKey(*key), PeerAttribute::Flags(WireguardPeerFlags::RemoveMe)])
-    };
-    let is_installed = |key: &Key, peer: &Peer| {
-        installed
-            .get(key)
-            .is_some_and(|found| *found == Peer { endpoint: peer.endpoint.or(found.endpoint), ..peer.clone() })
-    };
-    let update = |(key, peer): (&Key, &Peer)| {
-        let mut attributes = vec![
-            PeerAttribute::PublicKey(*key),
-            PeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps),
-            PeerAttribute::PersistentKeepalive(peer.keepalive_seconds),
-            PeerAttribute::AllowedIps(peer.allowed.iter().map(allowed_ip).collect()),
-        ];
-        attributes.extend(peer.endpoint.map(PeerAttribute::Endpoint));
-        WireguardPeer(attributes)
-    };
-    let removals = installed.keys().filter(|key| !wanted.contains_key(*key)).map(removal);
-    removals.chain(wanted.iter().filter(|(key, peer)| !is_installed(key, peer)).map(update)).collect()
+    let mut changes = Vec::new();
+    for key in installed.keys() {
+        if !wanted.contains_key(key) {
+            changes.push(removal(*key));
+        }
+    }
+    for (key, peer) in wanted {
+        let is_installed = installed.get(key).is_some_and(|found| satisfies(found, peer));
+        if !is_installed {
+            changes.push(update(*key, peer));
+        }
+    }
+    changes
+}
+
+fn satisfies(found: &Peer, wanted: &Peer) -> bool {
+    // The kernel learns the endpoint of a peer behind NAT from its packets, so any is right if none is wanted.
+    let has_endpoint = wanted.endpoint.is_none() || found.endpoint == wanted.endpoint;
+    has_endpoint && found.allowed == wanted.allowed && found.keepalive_seconds == wanted.keepalive_seconds
+}
+
+fn removal(key: Key) -> WireguardPeer {
+    WireguardPeer(vec![PeerAttribute::PublicKey(key), PeerAttribute::Flags(WireguardPeerFlags::RemoveMe)])
+}
+
+/// Adds a peer, or changes the one with this key.
+fn update(key: Key, peer: &Peer) -> WireguardPeer {
+    let mut attributes = vec![
+        PeerAttribute::PublicKey(key),
+        // Without this flag, the ranges would be added to those that the peer has.
+        PeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps),
+        PeerAttribute::PersistentKeepalive(peer.keepalive_seconds),
+        PeerAttribute::AllowedIps(peer.allowed.iter().map(allowed_ip).collect()),
+    ];
+    if let Some(endpoint) = peer.endpoint {
+        attributes.push(PeerAttribute::Endpoint(endpoint));
+    }
+    WireguardPeer(attributes)
 }
 
 fn allowed_ip(range: &IpNet) -> WireguardAllowedIp {
-    let family = if range.addr().is_ipv4() { WireguardAddressFamily::Ipv4 } else { WireguardAddressFamily::Ipv6 };
+    let family = match range {
+        IpNet::V4(_) => WireguardAddressFamily::Ipv4,
+        IpNet::V6(_) => WireguardAddressFamily::Ipv6,
+    };
     WireguardAllowedIp(vec![
         IpAttribute::Family(family),
         IpAttribute::IpAddr(range.addr()),
@@ -99,42 +172,63 @@ fn allowed_ip(range: &IpNet) -> WireguardAllowedIp {
     ])
 }
 
-/// The kernel may continue a peer in the next message.
-fn parse_peers(attributes: &[Attribute]) -> BTreeMap<Key, Peer> {
-    let lists = attributes
-        .iter()
-        .filter_map(|attribute| if let Attribute::Peers(peers) = attribute { Some(peers) } else { None });
+/// Returns the peers among the settings of a device.
+fn parse_peers(settings: &[Attribute]) -> BTreeMap<Key, Peer> {
     let mut peers: BTreeMap<Key, Peer> = BTreeMap::new();
-    for WireguardPeer(attributes) in lists.flatten() {
-        let key = attributes
-            .iter()
-            .find_map(|attribute| if let PeerAttribute::PublicKey(key) = attribute { Some(*key) } else { None });
-        let Some(peer) = key.map(|key| peers.entry(key).or_default()) else { continue };
-        for attribute in attributes {
-            match attribute {
-                PeerAttribute::Endpoint(endpoint) => peer.endpoint = Some(*endpoint),
-                PeerAttribute::PersistentKeepalive(seconds) => peer.keepalive_seconds = *seconds,
-                PeerAttribute::AllowedIps(ranges) => peer.allowed.extend(ranges.iter().filter_map(parse_allowed_ip)),
-                _ => {}
-            }
+    for setting in settings {
+        let Attribute::Peers(list) = setting else {
+            continue;
+        };
+        for WireguardPeer(attributes) in list {
+            let Some(key) = find_public_key(attributes) else {
+                continue;
+            };
+            // The kernel may continue a peer in the next message, under the same key.
+            add_peer_attributes(peers.entry(key).or_default(), attributes);
         }
     }
     peers
 }
 
-fn parse_allowed_ip(WireguardAllowedIp(attributes): &WireguardAllowedIp) -> Option<IpNet> {
-    let ip =
-        attributes.iter().find_map(|attribute| if let IpAttribute::IpAddr(ip) = attribute { Some(*ip) } else { None });
-    let length = attributes
-        .iter()
-        .find_map(|attribute| if let IpAttribute::Cidr(length) = attribute { Some(*length) } else { None });
-    IpNet::new(ip?, length?).ok()
+fn find_public_key(attributes: &[PeerAttribute]) -> Option<Key> {
+    attributes.iter().find_map(|attribute| match attribute {
+        PeerAttribute::PublicKey(key) => Some(*key),
+        _ => None,
+    })
 }
 
+fn add_peer_attributes(peer: &mut Peer, attributes: &[PeerAttribute]) {
+    for attribute in attributes {
+        match attribute {
+            PeerAttribute::Endpoint(endpoint) => peer.endpoint = Some(*endpoint),
+            PeerAttribute::PersistentKeepalive(seconds) => peer.keepalive_seconds = *seconds,
+            PeerAttribute::AllowedIps(ranges) => peer.allowed.extend(ranges.iter().filter_map(parse_allowed_ip)),
+            _ => {}
+        }
+    }
+}
+
+/// Returns `None` if the attributes do not make up a range.
+fn parse_allowed_ip(WireguardAllowedIp(attributes): &WireguardAllowedIp) -> Option<IpNet> {
+    let mut ip = None;
+    let mut prefix_length = None;
+    for attribute in attributes {
+        match attribute {
+            IpAttribute::IpAddr(address) => ip = Some(*address),
+            IpAttribute::Cidr(length) => prefix_length = Some(*length),
+            _ => {}
+        }
+    }
+    IpNet::new(ip?, prefix_length?).ok()
+}
+
+/// Asks the kernel for the number of WireGuard's generic netlink family.
 fn family_id(socket: &mut NetlinkSocket) -> io::Result<u16> {
-    let query = GenlCtrl { cmd: GenlCtrlCmd::GetFamily, nlas: vec![GenlCtrlAttrs::FamilyName("wireguard".into())] };
+    let name = GenlCtrlAttrs::FamilyName("wireguard".into());
+    let query = GenlCtrl { cmd: GenlCtrlCmd::GetFamily, nlas: vec![name] };
     for (kind, body) in socket.request(&encode(CONTROL_FAMILY, query))? {
-        for attribute in decode::<GenlCtrl>(kind, &body)?.nlas {
+        let response: GenlCtrl = decode(kind, &body)?;
+        for attribute in response.nlas {
             if let GenlCtrlAttrs::FamilyId(id) = attribute {
                 return Ok(id);
             }
@@ -150,10 +244,12 @@ fn encode<F: GenlFamily + Emitable + Debug>(family: u16, payload: F) -> Request 
     Request { kind: family, flags: 0, body }
 }
 
-/// The error says nothing about the message, which may contain the private key.
 fn decode<F: ParseableParametrized<[u8], GenlHeader> + Debug>(family: u16, body: &[u8]) -> io::Result<F> {
-    let message = GenlMessage::<F>::parse_with_param(body, family);
-    message.map(|message| message.payload).map_err(|_| io::Error::other("the kernel's response is not understood"))
+    match GenlMessage::<F>::parse_with_param(body, family) {
+        Ok(message) => Ok(message.payload),
+        // The parser's error may quote the message, which may contain the private key.
+        Err(_) => Err(io::Error::other("the kernel's response is not understood")),
+    }
 }
 
 #[cfg(test)]
