@@ -21,6 +21,7 @@ pub mod health;
 pub mod host;
 pub mod host_monitor;
 pub mod kernel;
+mod last_error;
 pub mod metrics;
 pub mod outlier;
 mod packet;

@@ -1,180 +1,151 @@
-//! Keeps the tables of `filter_rules` in the calling thread's network namespace.
+//! Keeps the tables of `filter_rules` in the calling thread's network namespace, and finds out what the host supports.
+//!
+//! Where nftables cannot copy packets, an iptables chain stands in for the `handoff_rules`. Where it has no `arp` family,
+//! the announcer is told to use its `fallback`.
 
 use crate::announce::errors::ErrorLog;
-use crate::announce::filter_rules::{Inputs, Table, TableFamily};
-use crate::announce::handoff_chain::{self, HandoffChains};
+use crate::announce::filter_rules::{self, Inputs};
 use crate::announce::handoff_rules::Handoffs;
-use crate::host::POOLS_TABLE;
 use crate::kernel::KernelError;
-use crate::kernel::linux::wire::{NetlinkSocket, Request, put_string};
+use crate::kernel::catalog::{HANDOFF_CHAINS, POOLS_TABLE};
+use crate::kernel::keeper::{self, ChainKeeper, Inventory, Schedule, Status, TableFamily, TableKeeper};
 use crate::kernel::linux::{run, sysctl};
 use crate::plan::Family;
-use netlink_sys::protocols::NETLINK_NETFILTER;
-use std::io;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
-/// Interval between checks that the tables are intact. Reloading a firewall often flushes the whole ruleset.
-const CHECK_INTERVAL: Duration = Duration::from_secs(2);
-const RETRY_DELAY: Duration = Duration::from_secs(10);
-/// NFT_MSG_GETTABLE and NFT_MSG_GETRULE of the nftables subsystem.
-const GET_TABLE: u16 = (10 << 8) | 1;
-const GET_RULE: u16 = (10 << 8) | 7;
+const SCHEDULE: Schedule = Schedule { check_interval: Duration::from_secs(2), retry_delay: Duration::from_secs(10) };
 
-/// What is known about one table in the kernel.
-#[derive(Default)]
-enum Installed {
-    #[default]
-    Unknown,
-    Absent,
-    /// The host lacks `nft` or the kernel lacks what the table needs.
-    Unsupported,
-    /// The table, and the number of rules that the kernel listed after it was written.
-    Present(Table, usize),
+/// The channels between the announcer and [`maintain`].
+pub struct Channels {
+    /// `None` until there is a view.
+    pub inputs: watch::Receiver<Option<Arc<Inputs>>>,
+    /// Whether the `arp` table is required but the host does not support it. `None` until that is known.
+    pub needs_fallback: watch::Sender<Option<bool>>,
+    /// The inputs of the last attempt to install the rules, even if it failed.
+    pub installed: watch::Sender<Option<Arc<Inputs>>>,
 }
 
-/// What is known about the kernel's rules.
-#[derive(Default)]
-struct Rules {
-    /// In the order of [`TableFamily::ALL`].
-    tables: [Installed; 4],
-    chains: HandoffChains,
-}
-
-impl Rules {
-    /// Blocks. One failure does not keep the other rules from being written.
-    fn sync(&mut self, inputs: &Inputs) -> Result<(), KernelError> {
-        let results = TableFamily::ALL.into_iter().zip(&mut self.tables);
-        let result = results.map(|(family, state)| sync(family, inputs, state)).fold(Ok(()), Result::and);
-        let for_iptables =
-            |family| Handoffs::new(&inputs.handoffs, family).filter(|_| self.lacks(TableFamily::Single(family)));
-        let handoffs = Family::ALL.map(for_iptables);
-        result.and(self.chains.sync(handoffs))
-    }
-
-    fn lacks(&self, family: TableFamily) -> bool {
-        let mut tables = TableFamily::ALL.into_iter().zip(&self.tables);
-        tables.any(|(other, state)| other == family && matches!(state, Installed::Unsupported))
-    }
-
-    fn exist(&self) -> bool {
-        self.chains.is_in_use() || self.tables.iter().any(|state| matches!(state, Installed::Present(..)))
-    }
-}
-
-/// Follows `inputs`, which are `None` until there is a view. The tables stay in the kernel afterwards.
-/// Sets `needs_fallback` to true if the `arp` table is required but the host does not support it.
-/// Sets `installed` to the inputs after every attempt to install them, even one that failed.
-pub async fn maintain(
-    mut inputs: watch::Receiver<Option<Arc<Inputs>>>,
-    needs_fallback: watch::Sender<Option<bool>>,
-    installed: watch::Sender<Option<Arc<Inputs>>>,
-) {
+/// Follows the inputs until cancelled. The rules stay in the kernel afterwards.
+pub async fn maintain(channels: Channels, inventory: Inventory, cancel: CancellationToken) {
+    let Channels { inputs, needs_fallback, installed } = channels;
     let mut errors = ErrorLog::new("filter", "cannot install the nftables rules for LoadBalancer addresses");
-    let mut rules = Rules::default();
-    loop {
-        let (wanted, mut pause) = (inputs.borrow_and_update().clone(), None);
-        if let Some(wanted) = wanted {
-            let wants_arp = wanted.has_local_routes && wanted.addresses.keys().any(IpAddr::is_ipv4);
-            let current = Some(wanted.clone());
-            let work = move || {
-                let result = rules.sync(&wanted);
-                (rules, result)
-            };
-            let Ok((updated, result)) = tokio::task::spawn_blocking(work).await else { return };
-            rules = updated;
-            installed.send_replace(current);
-            let lacks_arp = Some(wants_arp && rules.lacks(TableFamily::Arp));
-            needs_fallback.send_if_modified(|old| std::mem::replace(old, lacks_arp) != lacks_arp);
-            pause = if errors.record(result) { rules.exist().then_some(CHECK_INTERVAL) } else { Some(RETRY_DELAY) };
+    let mut rules = Rules::new(inventory);
+    let sync = move |inputs: Arc<Inputs>| {
+        let result = rules.sync(&inputs);
+        let wants_arp = inputs.has_local_routes && inputs.addresses.keys().any(IpAddr::is_ipv4);
+        let lacks_arp = wants_arp && rules.lacks(TableFamily::Arp);
+        installed.send_replace(Some(inputs));
+        if *needs_fallback.borrow() != Some(lacks_arp) {
+            needs_fallback.send_replace(Some(lacks_arp));
         }
-        tokio::select! {
-            changed = inputs.changed() => if changed.is_err() { return },
-            () = tokio::time::sleep(pause.unwrap_or_default()), if pause.is_some() => {}
-        }
-    }
+        if errors.record(result) { rules.status() } else { Status::Failed }
+    };
+    keeper::maintain(None, SCHEDULE, inputs, cancel, sync).await;
 }
 
 /// Deletes the tables and the iptables chains. Blocks.
 pub fn remove_all() -> Result<(), KernelError> {
-    TableFamily::ALL.into_iter().try_for_each(remove)?;
-    handoff_chain::remove_all()
+    keeper::remove_tables(POOLS_TABLE)?;
+    keeper::remove_chains(&HANDOFF_CHAINS)
 }
 
-fn sync(family: TableFamily, inputs: &Inputs, state: &mut Installed) -> Result<(), KernelError> {
-    // The agent restores this setting when it enables forwarding, so it shows what the administrator chose.
-    let wanted = inputs.table(family, sysctl::is_on("ipv6/conf/default/forwarding"));
-    // An error leaves the state unknown.
-    *state = match (wanted, std::mem::take(state)) {
-        (_, Installed::Unsupported) => Installed::Unsupported,
-        (None, Installed::Absent) => Installed::Absent,
-        (None, _) => remove(family).map(|()| Installed::Absent)?,
-        (Some(_), Installed::Unknown | Installed::Absent) if !is_supported(family)? => Installed::Unsupported,
-        (Some(table), old) => {
-            let intact = match old {
-                Installed::Present(old, rules) if count_rules(family)? == rules => Some(old),
-                _ => None,
-            };
-            let script = table.script(intact.as_ref());
-            if !script.is_empty() {
-                nft(&script).or_else(|_| nft(&table.script(None)))?;
-            }
-            // A table that was flushed right after it was written must not count as intact.
-            Installed::Present(table, count_rules(family)?.max(1))
+struct Rules {
+    inventory: Inventory,
+    /// One for each of [`filter_rules::FAMILIES`] that the host is not known to lack.
+    tables: Vec<TableKeeper>,
+    /// The families whose handoffs are in iptables. `None` at first and after an error, when any may have a chain.
+    chains: Option<BTreeMap<Family, ChainKeeper>>,
+}
+
+impl Rules {
+    fn new(inventory: Inventory) -> Self {
+        let tables = filter_rules::FAMILIES.map(|family| TableKeeper::new(&inventory, family, POOLS_TABLE));
+        Self { inventory, tables: tables.into(), chains: None }
+    }
+
+    /// Returns the first error. One failure does not keep the other rules from being written.
+    fn sync(&mut self, inputs: &Inputs) -> Result<(), KernelError> {
+        let mut result = Ok(());
+        for family in filter_rules::FAMILIES {
+            result = result.and(self.sync_table(family, inputs));
         }
-    };
-    Ok(())
+        result.and(self.sync_chains(inputs))
+    }
+
+    fn sync_table(&mut self, family: TableFamily, inputs: &Inputs) -> Result<(), KernelError> {
+        let Some(keeper) = self.tables.iter_mut().find(|keeper| keeper.id().family == family) else { return Ok(()) };
+        // The agent restores this setting when it enables forwarding, so it shows what the administrator chose.
+        let is_ipv6_router = sysctl::is_on("ipv6/conf/default/forwarding");
+        let wanted = inputs.table(family, is_ipv6_router);
+        let is_new = wanted.is_some() && keeper.status() != Status::Installed;
+        if is_new && !is_supported(keeper)? {
+            self.tables.retain(|keeper| keeper.id().family != family);
+            return Ok(());
+        }
+        keeper.sync(wanted.as_ref())
+    }
+
+    /// Runs no program while no chain is needed, except once to remove those of an earlier run.
+    fn sync_chains(&mut self, inputs: &Inputs) -> Result<(), KernelError> {
+        let mut wanted = BTreeMap::new();
+        for family in Family::ALL.into_iter().filter(|family| self.lacks((*family).into())) {
+            if let Some(handoffs) = Handoffs::new(&inputs.handoffs, family) {
+                wanted.insert(family, handoffs.iptables_chain());
+            }
+        }
+        if self.chains.is_none() {
+            keeper::remove_chains_except(&HANDOFF_CHAINS, |table| wanted.contains_key(&table.family))?;
+        }
+        let mut keepers = self.chains.take().unwrap_or_default();
+        for family in Family::ALL {
+            if let Some(chain) = wanted.remove(&family) {
+                let new = || ChainKeeper::new(&self.inventory, &HANDOFF_CHAINS, keeper::default_iptables(family));
+                keepers.entry(family).or_insert_with(new).sync(&[chain])?;
+            } else if let Some(mut unused) = keepers.remove(&family) {
+                unused.sync(&[])?;
+            }
+        }
+        self.chains = Some(keepers);
+        Ok(())
+    }
+
+    /// Returns whether the host has no `nft`, or its kernel lacks what the table of this family needs.
+    fn lacks(&self, family: TableFamily) -> bool {
+        !self.tables.iter().any(|keeper| keeper.id().family == family)
+    }
+
+    fn status(&self) -> Status {
+        if self.chains.as_ref().is_some_and(|chains| !chains.is_empty()) {
+            return Status::Installed;
+        }
+        self.tables.iter().map(TableKeeper::status).max().unwrap_or(Status::Absent)
+    }
 }
 
-fn is_supported(family: TableFamily) -> Result<bool, KernelError> {
-    match run(None, "nft", &["--check", "--file", "-"], &family.support_check()) {
+/// Asks `nft` whether it could write the keeper's table, and logs the consequence if not.
+fn is_supported(keeper: &TableKeeper) -> Result<bool, KernelError> {
+    let id = keeper.id();
+    let error = match run(None, "nft", &["--check", "--file", "-"], &filter_rules::support_check(id)) {
         Ok(_) => return Ok(true),
+        // `nft` hung or could not be started, which says nothing about the kernel.
         Err(error @ KernelError::Run { .. }) => return Err(error),
-        Err(error) if family == TableFamily::Arp => {
+        Err(error) => error,
+    };
+    match id.family {
+        TableFamily::Arp => {
             tracing::info!(%error, "nftables is unavailable, so LoadBalancer addresses need strict ARP settings");
         }
-        Err(error) if family != TableFamily::Inet => {
+        TableFamily::Ip | TableFamily::Ip6 => {
             tracing::info!(%error, "nftables cannot copy packets, so iptables hands off draining connections");
         }
-        Err(error) => {
+        TableFamily::Inet | TableFamily::Bridge => {
             tracing::warn!(%error, "nftables is unavailable, so other ports of LoadBalancer addresses are not refused");
         }
     }
     Ok(false)
-}
-
-fn remove(family: TableFamily) -> Result<(), KernelError> {
-    // Asking over netlink first spares hosts without pools the need for `nft`.
-    let request = Request { kind: GET_TABLE, flags: 0, body: table_selector(family) };
-    match NetlinkSocket::open(NETLINK_NETFILTER).and_then(|mut socket| socket.request(&request)) {
-        Ok(_) => nft(&family.removal()),
-        Err(_) => Ok(()),
-    }
-}
-
-fn count_rules(family: TableFamily) -> Result<usize, KernelError> {
-    match NetlinkSocket::open(NETLINK_NETFILTER).and_then(|mut socket| socket.dump(GET_RULE, &table_selector(family))) {
-        Ok(rules) => Ok(rules.len()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
-        Err(source) => Err(KernelError::Netlink { what: format!("listing the rules of table {POOLS_TABLE}"), source }),
-    }
-}
-
-fn table_selector(family: TableFamily) -> Vec<u8> {
-    // The values of NFPROTO_*.
-    let protocol = match family {
-        TableFamily::Inet => 1,
-        TableFamily::Single(Family::V4) => 2,
-        TableFamily::Arp => 3,
-        TableFamily::Single(Family::V6) => 10,
-    };
-    let mut body = vec![protocol, 0, 0, 0];
-    put_string(&mut body, 1, POOLS_TABLE);
-    body
-}
-
-fn nft(script: &str) -> Result<(), KernelError> {
-    run(None, "nft", &["--file", "-"], script).map(drop)
 }

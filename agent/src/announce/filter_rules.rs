@@ -7,48 +7,26 @@
 
 use crate::announce::assignments::Ports;
 use crate::announce::handoff_rules::Handoffs;
-use crate::host::POOLS_TABLE;
+use crate::kernel::keeper::{Set, Table, TableChain, TableFamily, TableId};
 use crate::plan::Family;
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt::Write as _;
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
-/// The family of a table.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TableFamily {
-    /// IPv4 and IPv6.
-    Inet,
-    /// ARP.
-    Arp,
-    /// IPv4 or IPv6 alone.
-    Single(Family),
-}
+/// The families of the tables. The `inet` table comes first, because it must let the others' copies pass.
+pub const FAMILIES: [TableFamily; 4] = [TableFamily::Inet, TableFamily::Arp, TableFamily::Ip, TableFamily::Ip6];
 
-impl TableFamily {
-    /// All families. The `inet` table comes first, because it must let the others' copies pass.
-    pub const ALL: [Self; 4] = [Self::Inet, Self::Arp, Self::Single(Family::V4), Self::Single(Family::V6)];
+/// After destination NAT and the data plane's own rejections.
+const AFTER_DATA_PLANE: i32 = -80;
 
-    fn table(self) -> String {
-        let keyword = match self {
-            Self::Inet => "inet",
-            Self::Arp => "arp",
-            Self::Single(Family::V4) => "ip",
-            Self::Single(Family::V6) => "ip6",
-        };
-        format!("{keyword} {POOLS_TABLE}")
-    }
-
-    /// Returns a script for `nft --check` that fails if the kernel lacks what this family's table needs.
-    pub fn support_check(self) -> String {
-        let Self::Single(family) = self else { return self.removal() };
-        let loopback = if family == Family::V4 { "127.0.0.1" } else { "::1" };
-        format!("table {} {{\nchain check {{\ndup to {loopback} device \"lo\"\n}}\n}}\n", self.table())
-    }
-
-    /// Returns the script that deletes this family's table, whether or not it exists.
-    pub fn removal(self) -> String {
-        format!("add table {0}\ndelete table {0}\n", self.table())
-    }
+/// Returns a script for `nft --check` that fails if the kernel lacks what this table needs.
+pub fn support_check(id: TableId) -> String {
+    let loopback = match id.family {
+        TableFamily::Ip => "127.0.0.1",
+        TableFamily::Ip6 => "::1",
+        // These need only the family itself.
+        TableFamily::Inet | TableFamily::Arp | TableFamily::Bridge => return id.removal_script(),
+    };
+    format!("table {id} {{\nchain check {{\ndup to {loopback} device \"lo\"\n}}\n}}\n")
 }
 
 /// What the tables are planned from.
@@ -75,149 +53,132 @@ pub struct NextHop {
     pub interface: String,
 }
 
-/// One table.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Table {
-    family: TableFamily,
-    /// The declarations of its sets and chains.
-    body: String,
-    /// The name of a set, and an element of it.
-    elements: BTreeSet<(&'static str, String)>,
-}
-
 impl Inputs {
     /// Returns the table of a family, or `None` if it is not needed. `is_ipv6_router` says whether the host would send
     /// ICMPv6 redirects without Fairlead.
     pub fn table(&self, family: TableFamily, is_ipv6_router: bool) -> Option<Table> {
-        let mut elements = BTreeSet::new();
-        let body = match family {
-            TableFamily::Inet => inet_body(self.addresses.keys().any(IpAddr::is_ipv6), is_ipv6_router),
-            TableFamily::Arp => arp_body(&self.primary_addresses),
-            TableFamily::Single(single) => {
-                return Some(Table {
-                    family,
-                    body: Handoffs::new(&self.handoffs, single)?.nftables_chains(),
-                    elements,
-                });
-            }
-        };
-        for (ip, ports) in &self.addresses {
-            let (addresses, served) = if ip.is_ipv4() { ("addresses4", "served4") } else { ("addresses6", "served6") };
-            match family {
-                TableFamily::Inet if self.translates => {
-                    elements.insert((addresses, ip.to_string()));
-                    let frontends = ports.iter().map(|(protocol, port)| format!("{ip} . {} . {port}", protocol.name()));
-                    elements.extend(frontends.map(|frontend| (served, frontend)));
-                    let handoffs = if ip.is_ipv4() { "handoffs4" } else { "handoffs6" };
-                    elements.extend(self.handoffs.contains_key(ip).then(|| (handoffs, ip.to_string())));
-                }
-                TableFamily::Arp if self.has_local_routes && ip.is_ipv4() => {
-                    elements.insert((addresses, ip.to_string()));
-                }
-                _ => {}
+        match family {
+            TableFamily::Inet => self.inet_table(is_ipv6_router),
+            TableFamily::Arp => self.arp_table(),
+            TableFamily::Ip => Some(Handoffs::new(&self.handoffs, Family::V4)?.nftables_table()),
+            TableFamily::Ip6 => Some(Handoffs::new(&self.handoffs, Family::V6)?.nftables_table()),
+            TableFamily::Bridge => None,
+        }
+    }
+
+    fn addresses_of(&self, family: Family) -> impl Iterator<Item = &IpAddr> {
+        self.addresses.keys().filter(move |ip| Family::from_ip(**ip) == family)
+    }
+
+    fn inet_table(&self, is_ipv6_router: bool) -> Option<Table> {
+        if !self.translates || self.addresses.is_empty() {
+            return None;
+        }
+        let handoffs = |family| self.addresses_of(family).filter(|ip| self.handoffs.contains_key(ip));
+        let sets = vec![
+            Set::new("addresses4", "type ipv4_addr;", self.addresses_of(Family::V4)),
+            Set::new("addresses6", "type ipv6_addr;", self.addresses_of(Family::V6)),
+            Set::new("handoffs4", "type ipv4_addr;", handoffs(Family::V4)),
+            Set::new("handoffs6", "type ipv6_addr;", handoffs(Family::V6)),
+            Set::new("served4", "type ipv4_addr . inet_proto . inet_service;", self.frontends(Family::V4)),
+            Set::new("served6", "type ipv6_addr . inet_proto . inet_service;", self.frontends(Family::V6)),
+        ];
+        let has_ipv6 = self.addresses.keys().any(IpAddr::is_ipv6);
+        Some(Table { sets, chains: inet_chains(has_ipv6, is_ipv6_router) })
+    }
+
+    /// Returns each address with each protocol and port that a Service has on it, as set elements.
+    fn frontends(&self, family: Family) -> Vec<String> {
+        let mut frontends = Vec::new();
+        for ip in self.addresses_of(family) {
+            for (protocol, port) in &self.addresses[ip] {
+                frontends.push(format!("{ip} . {} . {port}", protocol.name()));
             }
         }
-        (!elements.is_empty()).then_some(Table { family, body, elements })
+        frontends
+    }
+
+    fn arp_table(&self) -> Option<Table> {
+        let has_ipv4 = self.addresses.keys().any(IpAddr::is_ipv4);
+        if !self.has_local_routes || !has_ipv4 {
+            return None;
+        }
+        // The kernel's own ARP requests name the source of the waiting packet as their sender, which would claim the
+        // address. They get the interface's address instead, or else none.
+        let mut replace_sender = Vec::new();
+        for (index, ip) in &self.primary_addresses {
+            replace_sender.push(format!("oif {index} arp saddr ip set {ip} accept"));
+        }
+        replace_sender.push("arp saddr ip set 0.0.0.0".to_owned());
+        let input = rules(&["arp operation request arp daddr ip @addresses4 drop"]);
+        let output = rules(&["arp operation request arp saddr ip @addresses4 goto replace-sender"]);
+        Some(Table {
+            sets: vec![Set::new("addresses4", "type ipv4_addr;", self.addresses_of(Family::V4))],
+            chains: vec![
+                TableChain::regular("replace-sender", replace_sender),
+                TableChain::base("input", "filter hook input", 0, input),
+                TableChain::base("output", "filter hook output", 0, output),
+            ],
+        })
     }
 }
 
-/// The chains run after destination NAT and the data plane's own rejections. A packet for a served port that is still
-/// untranslated is left to the data plane, which may want to drop it silently.
-///
-/// With `br_netfilter`, a unicast solicitation passes prerouting before it reaches the packet socket. It is therefore
-/// dropped only once it has been routed. The copies for a former owner pass the output hook, untracked.
-///
-/// Every packet of the host passes these chains, so those of established connections leave at the first rule.
-fn inet_body(has_ipv6: bool, is_ipv6_router: bool) -> String {
-    // The kernel suppresses IPv4 redirects for translated connections, but not IPv6 redirects.
-    let redirects = if has_ipv6 && !is_ipv6_router { "icmpv6 type nd-redirect drop" } else { "" };
-    let forward = "chain forward {
-  type filter hook forward priority -80; policy accept;
-  ip6 daddr @addresses6 icmpv6 type nd-neighbor-solicit ip6 hoplimit != 255 drop
-}";
-    let forward = if has_ipv6 { forward } else { "" };
-    let dispatch = "ip daddr @addresses4 goto refuse; ip6 daddr @addresses6 goto refuse;";
-    format!(
-        "set addresses4 {{ type ipv4_addr; }}
-set addresses6 {{ type ipv6_addr; }}
-set handoffs4 {{ type ipv4_addr; }}
-set handoffs6 {{ type ipv6_addr; }}
-set served4 {{ type ipv4_addr . inet_proto . inet_service; }}
-set served6 {{ type ipv6_addr . inet_proto . inet_service; }}
-chain refuse {{
-  fib daddr type local accept
-  ct state related accept
-  icmpv6 type nd-neighbor-solicit accept
-  ct state invalid,untracked drop
-  ip daddr . meta l4proto . th dport @served4 accept
-  ip6 daddr . meta l4proto . th dport @served6 accept
-  meta l4proto tcp reject with tcp reset
-  reject
-}}
-chain prerouting {{
-  type filter hook prerouting priority -80; policy accept;
-  ct state established accept
-  {dispatch}
-}}
-{forward}
-chain output {{
-  type filter hook output priority -80; policy accept;
-  ct state established accept
-  ct state untracked ip daddr @handoffs4 accept
-  ct state untracked ip6 daddr @handoffs6 accept
-  {dispatch}
-  {redirects}
-}}
-"
-    )
-}
+fn inet_chains(has_ipv6: bool, is_ipv6_router: bool) -> Vec<TableChain> {
+    // Every packet of the host passes the base chains, so those of established connections leave at the first rule.
+    const ESTABLISHED: &str = "ct state established accept";
+    const REFUSE_IPV4: &str = "ip daddr @addresses4 goto refuse";
+    const REFUSE_IPV6: &str = "ip6 daddr @addresses6 goto refuse";
+    let base = |hook: &str, rules| TableChain::base(hook, &format!("filter hook {hook}"), AFTER_DATA_PLANE, rules);
 
-/// The kernel's own ARP requests name the source of the waiting packet as their sender, which would claim the address.
-fn arp_body(primary_addresses: &BTreeMap<u32, Ipv4Addr>) -> String {
-    let rule = |(index, ip): (&u32, &Ipv4Addr)| format!("  oif {index} arp saddr ip set {ip} accept\n");
-    let senders: String = primary_addresses.iter().map(rule).collect();
-    format!(
-        "set addresses4 {{ type ipv4_addr; }}
-chain replace-sender {{
-{senders}  arp saddr ip set 0.0.0.0
-}}
-chain input {{
-  type filter hook input priority 0; policy accept;
-  arp operation request arp daddr ip @addresses4 drop
-}}
-chain output {{
-  type filter hook output priority 0; policy accept;
-  arp operation request arp saddr ip @addresses4 goto replace-sender
-}}
-"
-    )
-}
+    let refuse = rules(&[
+        "fib daddr type local accept",
+        "ct state related accept",
+        "icmpv6 type nd-neighbor-solicit accept",
+        "ct state invalid,untracked drop",
+        // A packet for a served port that is still untranslated is left to the data plane, which may want to drop it
+        // silently.
+        "ip daddr . meta l4proto . th dport @served4 accept",
+        "ip6 daddr . meta l4proto . th dport @served6 accept",
+        "meta l4proto tcp reject with tcp reset",
+        "reject",
+    ]);
+    let mut chains = vec![TableChain::regular("refuse", refuse)];
+    chains.push(base("prerouting", rules(&[ESTABLISHED, REFUSE_IPV4, REFUSE_IPV6])));
 
-impl Table {
-    /// Returns the `nft` script that turns `installed` into this table; empty if they are equal. Without `installed`,
-    /// the script replaces whatever the kernel has.
-    pub fn script(&self, installed: Option<&Self>) -> String {
-        let (table, none) = (self.family.table(), BTreeSet::new());
-        let (mut script, old) = match installed.filter(|installed| installed.body == self.body) {
-            Some(installed) => (String::new(), &installed.elements),
-            None => (format!("{}table {table} {{\n{}}}\n", self.family.removal(), self.body), &none),
-        };
-        for (verb, elements) in [("delete", old.difference(&self.elements)), ("add", self.elements.difference(old))] {
-            let mut by_set: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-            elements.for_each(|(set, element)| by_set.entry(*set).or_default().push(element));
-            for (set, elements) in by_set {
-                // Writing to a String cannot fail.
-                let _ = writeln!(script, "{verb} element {table} {set} {{ {} }}", elements.join(", "));
-            }
-        }
-        script
+    if has_ipv6 {
+        // With `br_netfilter`, a unicast solicitation passes prerouting before it reaches the packet socket. It is
+        // therefore dropped only once it has been routed, which lowers its hop limit.
+        let routed = "ip6 daddr @addresses6 icmpv6 type nd-neighbor-solicit ip6 hoplimit != 255 drop";
+        chains.push(base("forward", rules(&[routed])));
     }
+
+    let mut output = rules(&[
+        ESTABLISHED,
+        // The copies for a former owner pass this hook, untracked.
+        "ct state untracked ip daddr @handoffs4 accept",
+        "ct state untracked ip6 daddr @handoffs6 accept",
+        REFUSE_IPV4,
+        REFUSE_IPV6,
+    ]);
+    if has_ipv6 && !is_ipv6_router {
+        // The kernel suppresses IPv4 redirects for translated connections, but not IPv6 redirects.
+        output.push("icmpv6 type nd-redirect drop".to_owned());
+    }
+    chains.push(base("output", output));
+    chains
+}
+
+fn rules(lines: &[&str]) -> Vec<String> {
+    lines.iter().map(|line| (*line).to_owned()).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::kernel::catalog::POOLS_TABLE;
     use crate::plan::service::Protocol;
+
+    const INET: TableId = TableId { family: TableFamily::Inet, name: POOLS_TABLE };
 
     fn inputs(addresses: &[(&str, u16)]) -> Inputs {
         let addresses = addresses.iter().map(|(ip, port)| (ip.parse().unwrap(), [(Protocol::Tcp, *port)].into()));
@@ -226,7 +187,7 @@ mod tests {
 
     #[test]
     fn tables_exist_only_when_needed() {
-        let planned = |inputs: Inputs| TableFamily::ALL.map(|family| inputs.table(family, false).is_some());
+        let planned = |inputs: Inputs| FAMILIES.map(|family| inputs.table(family, false).is_some());
         let ipvs = |inputs| Inputs { translates: false, has_local_routes: true, ..inputs };
         assert_eq!(planned(inputs(&[])), [false, false, false, false]);
         assert_eq!(planned(inputs(&[("192.0.2.200", 80)])), [true, false, false, false]);
@@ -238,9 +199,9 @@ mod tests {
     fn update_touches_only_changed_elements() {
         let table =
             |port| inputs(&[("192.0.2.200", 80), ("192.0.2.201", port)]).table(TableFamily::Inet, false).unwrap();
-        assert_eq!(table(80).script(Some(&table(80))), "");
+        assert_eq!(table(80).script(INET, Some(&table(80))), "");
         assert_eq!(
-            table(443).script(Some(&table(80))),
+            table(443).script(INET, Some(&table(80))),
             "delete element inet fairlead-pools served4 { 192.0.2.201 . tcp . 80 }\n\
              add element inet fairlead-pools served4 { 192.0.2.201 . tcp . 443 }\n"
         );
@@ -248,8 +209,9 @@ mod tests {
 
     #[test]
     fn router_keeps_sending_redirects() {
-        let script =
-            |is_router| inputs(&[("2001:db8::200", 80)]).table(TableFamily::Inet, is_router).unwrap().script(None);
+        let script = |is_router| {
+            inputs(&[("2001:db8::200", 80)]).table(TableFamily::Inet, is_router).unwrap().script(INET, None)
+        };
         assert!(script(false).contains("nd-redirect") && !script(true).contains("nd-redirect"));
     }
 }

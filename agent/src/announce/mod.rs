@@ -18,7 +18,6 @@ mod errors;
 mod fallback;
 mod filter;
 mod filter_rules;
-mod handoff_chain;
 mod handoff_rules;
 pub(crate) mod interfaces;
 mod links;
@@ -38,6 +37,7 @@ mod unserved;
 pub(crate) mod watched;
 
 use crate::kernel::KernelError;
+use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::{EventLoop, in_namespace};
 use crate::reconcile::status::Progress;
 use crate::server_link::ServerLink;
@@ -88,6 +88,8 @@ pub(crate) struct Options {
     pub(crate) failing_locally: watch::Receiver<BTreeSet<NamespacedName>>,
     /// The rate of announcements and probes on each interface, in each family.
     pub(crate) packets_per_second: u32,
+    /// Where the tables and chains are entered.
+    pub(crate) inventory: Inventory,
 }
 
 /// Starts the announcer. Returns a receiver of what this node supports, with everything but `host_checks` filled in.
@@ -96,7 +98,12 @@ pub(crate) struct Options {
 pub fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) -> watch::Receiver<FailoverSupport> {
     let host = watch::Sender::default().subscribe();
     let failing_locally = watch::Sender::default().subscribe();
-    let options = Options { host, failing_locally, packets_per_second: DEFAULT_PACKETS_PER_SECOND };
+    let options = Options {
+        host,
+        failing_locally,
+        packets_per_second: DEFAULT_PACKETS_PER_SECOND,
+        inventory: Inventory::default(),
+    };
     start_with(context, options, tasks, cancel).0
 }
 
@@ -108,14 +115,12 @@ pub(crate) fn start_with(
     cancel: &CancellationToken,
 ) -> (watch::Receiver<FailoverSupport>, AddressChannels) {
     let namespace = context.namespace.clone();
-    let examined = in_namespace(namespace.as_deref(), || (sockets::check_permission(), links::read()));
-    let (permission, interfaces) =
-        examined.unwrap_or_else(|error| (Err(io::Error::other(error)), Ok(Interfaces::default())));
+    let permission = in_namespace(namespace.as_deref(), sockets::check_permission).map_err(io::Error::other).flatten();
     if let Err(error) = &permission {
         tracing::warn!(%error, "cannot open a packet socket, so this node will not announce Layer2 addresses; the agent needs CAP_NET_RAW and AF_PACKET");
     }
     // The announcer reads them again, and reports an error that persists.
-    let interfaces = interfaces.unwrap_or_default();
+    let interfaces = in_namespace(namespace.as_deref(), links::read).ok().and_then(Result::ok).unwrap_or_default();
     let (support, receiver) = watch::channel(FailoverSupport {
         layer2: permission.is_ok(),
         takeover: true,
@@ -123,10 +128,12 @@ pub(crate) fn start_with(
         interfaces: interfaces.report(),
         ..FailoverSupport::default()
     });
-    let (watched, (tests, test_queue)) = (watch::Sender::default(), mpsc::channel(TEST_QUEUE_CAPACITY));
+    let watched = watch::Sender::default();
+    let (tests, test_queue) = mpsc::channel(TEST_QUEUE_CAPACITY);
     let interfaces = watch::Sender::new(interfaces);
     let channels = AddressChannels { interfaces: interfaces.subscribe(), watched: watched.subscribe(), tests };
-    let (outputs, cancel) = (Outputs { support, filter: watch::Sender::default(), watched }, cancel.clone());
+    let outputs = Outputs { support, filter: watch::Sender::default(), watched };
+    let cancel = cancel.clone();
     // A thread of its own stays in the namespace, and answers while the agent's other tasks are busy.
     let task = async move || run(context, options, outputs, &interfaces, test_queue, &cancel).await;
     tasks.spawn("announce", EventLoop::new("announce", namespace.as_deref()).run(task));
@@ -141,19 +148,24 @@ async fn run(
     tests: mpsc::Receiver<AddressTest>,
     cancel: &CancellationToken,
 ) {
-    let (filter_inputs, needs_fallback, installed) =
-        (outputs.filter.subscribe(), watch::Sender::default(), watch::Sender::default());
+    let filter = filter::Channels {
+        inputs: outputs.filter.subscribe(),
+        needs_fallback: watch::Sender::default(),
+        installed: watch::Sender::default(),
+    };
     let updates = Updates {
         interfaces: interfaces.subscribe(),
-        needs_fallback: needs_fallback.subscribe(),
-        installed: installed.subscribe(),
+        needs_fallback: filter.needs_fallback.subscribe(),
+        installed: filter.installed.subscribe(),
         tests,
     };
+    // Only the announcer reacts to `cancel`, because it has a last change to make. Its end stops the other two.
+    let maintain_filter = filter::maintain(filter, options.inventory.clone(), CancellationToken::new());
     let announcer = Announcer::new(context, interfaces.borrow().clone(), options.packets_per_second, outputs);
     tokio::select! {
         () = announcer.run(options, updates, cancel) => {}
         () = links::follow(interfaces) => {}
-        () = filter::maintain(filter_inputs, needs_fallback, installed) => {}
+        () = maintain_filter => {}
     }
 }
 
@@ -163,8 +175,12 @@ async fn run(
 /// The first removal that fails.
 pub fn clean(namespace: Option<&Path>) -> Result<(), KernelError> {
     in_namespace(namespace, || {
-        routes::remove_all()
-            .map_err(|source| KernelError::Netlink { what: "removing exported routes".into(), source })?;
+        remove_routes()?;
         filter::remove_all()
     })?
+}
+
+/// Removes the exported routes from the calling thread's network namespace. Blocks.
+pub(crate) fn remove_routes() -> Result<(), KernelError> {
+    routes::remove_all().map_err(|source| KernelError::Netlink { what: "removing exported routes".into(), source })
 }

@@ -2,11 +2,14 @@
 //! traces packets through both.
 
 use crate::kernel::KernelError;
+use crate::kernel::keeper::Inventory;
+use crate::kernel::linux::in_namespace;
 use crate::plan::trace::{Packet, PacketTrace};
 use crate::plan::{DiffStyle, NodeFacts, Plane};
 use crate::reconcile::consistent_read::{KernelReader, ReadError};
 use fairlead_proto::v1::DataplaneDiff;
 use std::collections::BTreeSet;
+use std::path::PathBuf;
 
 /// Maximum number of differences named in one response.
 const MAX_NAMES: usize = 1_000;
@@ -93,5 +96,46 @@ impl<P: Plane> Inspect for Inspector<P> {
         let traces =
             desired_traces.into_iter().zip(kernel_traces).map(|(intent, kernel)| PacketTraces { intent, kernel });
         Ok((snapshot.revision, traces.collect()))
+    }
+}
+
+/// Adds the tables and chains of the agent's other features to the diff of a data plane.
+pub(crate) struct WithInventory<I> {
+    pub data_plane: I,
+    pub inventory: Inventory,
+    /// Network namespace of the rules, or `None` for the process's own.
+    pub namespace: Option<PathBuf>,
+}
+
+impl<I: Inspect> WithInventory<I> {
+    fn inventory_differences(&self) -> Result<Vec<String>, KernelError> {
+        let read = || in_namespace(self.namespace.as_deref(), || self.inventory.differences())?;
+        let first = read()?;
+        if first.is_empty() {
+            return Ok(first);
+        }
+        // iptables chains are listed one by one, so a reading can be torn by another process's change.
+        let mut confirmed = read()?;
+        confirmed.retain(|difference| first.contains(difference));
+        Ok(confirmed)
+    }
+}
+
+impl<I: Inspect> Inspect for WithInventory<I> {
+    fn rules(&self) -> Result<String, KernelError> {
+        self.data_plane.rules()
+    }
+
+    fn diff(&self) -> Result<DataplaneDiff, ReadError> {
+        let mut diff = self.data_plane.diff()?;
+        let differences = self.inventory_differences()?;
+        diff.count += differences.len() as u64;
+        diff.names.extend(differences);
+        diff.names.truncate(MAX_NAMES);
+        Ok(diff)
+    }
+
+    fn trace(&self, packets: &[Packet]) -> Result<(u64, Vec<PacketTraces>), ReadError> {
+        self.data_plane.trace(packets)
     }
 }

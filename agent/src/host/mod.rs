@@ -16,7 +16,6 @@ pub mod facts;
 pub mod firewall;
 pub mod forwarding;
 pub(crate) mod hangs;
-pub(crate) mod inet_table;
 mod local_networks;
 pub mod overlap;
 mod record;
@@ -31,14 +30,14 @@ mod watch;
 
 pub use controller::{HostController, Invalidated};
 pub use dns_address::{Backend as DnsBackend, DnsAddress};
-pub(crate) use firewall::programs::tables as iptables_tables;
 pub use local_networks::local_networks;
 pub(crate) use local_networks::{guest_networks, is_engine_bridge_name};
 pub(crate) use strict_arp::StrictArp;
 
 use crate::error::{AgentError, run_blocking};
-use crate::kernel::KernelError;
+use crate::kernel::keeper::{self, Inventory};
 use crate::kernel::linux::{RouteSocket, in_namespace, preflight, sysctl};
+use crate::kernel::{KernelError, catalog};
 use crate::plan::published::PublishedPort;
 use conditions::Reporter;
 use controller::{Inputs, Outputs};
@@ -56,9 +55,6 @@ use std::path::{Path, PathBuf};
 use tokio::sync::watch as channel;
 use tokio_util::sync::CancellationToken;
 
-/// The name of the nftables tables for the addresses of pools.
-pub(crate) const POOLS_TABLE: &str = "fairlead-pools";
-
 /// Published ports by container engine.
 pub type PublishedBySource = BTreeMap<Source, Vec<PublishedPort>>;
 
@@ -75,6 +71,8 @@ pub struct Options {
     pub(crate) routes_pods: bool,
     pub(crate) follows_node_ip: bool,
     pub(crate) other_node_ip: Option<IpAddr>,
+    /// Where the tables and chains are entered.
+    pub(crate) inventory: Inventory,
 }
 
 /// The handles through which the agent's other tasks interact with host management.
@@ -141,7 +139,7 @@ impl Host {
         let maintain_bridges = bridges::maintain(options.clone(), bridge_inputs, reporter.clone(), cancel.clone());
         tasks.spawn_infallible("bridges", maintain_bridges);
         let (uplinks, applied) = channel::channel(None);
-        let mark = source_routes::maintain(options.namespace.clone(), applied, reporter.clone(), cancel.clone());
+        let mark = source_routes::maintain(options.clone(), applied, reporter.clone(), cancel.clone());
         tasks.spawn_infallible("source routes", mark);
         let (node_ip, firewall) = (channel::Sender::new(node_ip), channel::Sender::default());
         let outputs = Outputs { node_ip, reporter, firewall, bridges, uplinks };
@@ -190,13 +188,24 @@ pub fn record_ipvs_sysctls(namespace: Option<&Path>, state_dir: &Path) {
 /// # Errors
 /// The first change that fails.
 pub fn clean(state_dir: &Path) -> Result<(), KernelError> {
-    let undone = settings::undo(Record::load(state_dir)).and_then(|()| Record::remove(state_dir));
-    let undone = undone.and_then(|()| StrictArp::load(state_dir).apply(&BTreeSet::new()));
-    undone.map_err(|source| netlink_error("restoring host settings", source))?;
-    dns_address::remove_all()?;
-    bridges::remove_all()?;
-    inet_table::TableKeeper::default().sync(source_routes::TABLE, None)?;
+    undo_settings(state_dir)?;
+    dns_address::remove_rules()?;
+    keeper::remove_tables(catalog::BRIDGES_TABLE)?;
+    keeper::remove_chains(&catalog::BRIDGE_CHAINS)?;
+    keeper::remove_tables(catalog::UPLINKS_TABLE)?;
     firewall::remove_accept_chains()
+}
+
+/// The part of [`clean`] that is not in the packet filter: sysctls, addresses, routes and routing rules.
+pub(crate) fn undo_settings(state_dir: &Path) -> Result<(), KernelError> {
+    let restore = || {
+        settings::undo(Record::load(state_dir))?;
+        Record::remove(state_dir)?;
+        StrictArp::load(state_dir).apply(&BTreeSet::new())
+    };
+    restore().map_err(|source| netlink_error("restoring host settings", source))?;
+    dns_address::remove_address()?;
+    bridges::remove_routes()
 }
 
 fn netlink_error(what: &str, source: io::Error) -> KernelError {

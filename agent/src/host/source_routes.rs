@@ -9,26 +9,23 @@
 //!
 //! Invariant: only the default route is replaced, so a client or an endpoint with a more specific route keeps it.
 
+use crate::host::Options;
 use crate::host::conditions::{self, Reporter};
-use crate::host::inet_table::{Chain, Table, TableKeeper, service_flow};
-use crate::kernel::linux::{in_namespace, routing_rules, sysctl};
+use crate::kernel::catalog::UPLINKS_TABLE;
+use crate::kernel::keeper::{self, Schedule, Status, Table, TableChain, TableFamily, TableKeeper, match_service_flow};
+use crate::kernel::linux::{routing_rules, sysctl};
 use crate::kernel::network::{Network, RoutingRule, RuleAction, RuleSelector};
 use crate::plan::Family;
 use crate::plan::iptables::rule::MASQUERADE_MARK;
 use crate::plan::nftables::set::family_name;
-use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::{HostCondition, HostConditionState};
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-/// Name of the nftables table, in the `inet` family.
-pub const TABLE: &str = "fairlead-uplinks";
 
 const CONDITION: &str = "SourceRoutingFollowed";
 /// The highest byte of the marks. The lowest is the number of the uplink.
@@ -41,9 +38,7 @@ const PRIORITIES: u32 = 3;
 const MAIN_TABLE: u32 = 254;
 /// The tables `default`, `main` and `local`.
 const BUILT_IN_TABLES: std::ops::RangeInclusive<u32> = 253..=255;
-/// Intervals for checking the nftables table, and for retrying after a failure.
-const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const RETRY_DELAY: Duration = Duration::from_secs(5);
+const SCHEDULE: Schedule = Schedule { check_interval: Duration::from_secs(1), retry_delay: Duration::from_secs(5) };
 
 /// A source rule of the host that applies to an address with Services.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -54,35 +49,49 @@ pub struct Uplink {
     interface: Option<String>,
 }
 
+/// A rule of the host of the form `from PREFIX lookup TABLE`.
+struct SourceRule {
+    family: Family,
+    priority: u32,
+    prefix: IpNet,
+    table: u32,
+}
+
+impl SourceRule {
+    /// Returns `None` for other rules, and for one that leaves no room for Fairlead's before it.
+    fn new(rule: &RoutingRule) -> Option<Self> {
+        let RuleSelector::Source(prefix) = rule.selector else { return None };
+        let RuleAction::Lookup(table) = rule.action else { return None };
+        if rule.priority <= PRIORITIES || BUILT_IN_TABLES.contains(&table) {
+            return None;
+        }
+        Some(Self { family: rule.family, priority: rule.priority, prefix, table })
+    }
+}
+
 /// Returns the uplinks in the order of their rules, and the routing rules that they need. Pure.
 fn plan(rules: &[RoutingRule], network: &Network, addresses: &[IpAddr]) -> (Vec<Uplink>, Vec<RoutingRule>) {
-    let sources = || {
-        rules.iter().filter(|rule| rule.priority > PRIORITIES).filter_map(|rule| match (&rule.selector, rule.action) {
-            (RuleSelector::Source(prefix), RuleAction::Lookup(table)) if !BUILT_IN_TABLES.contains(&table) => {
-                Some((rule, *prefix, table))
-            }
-            _ => None,
-        })
-    };
-    let (mut uplinks, mut wanted) = (Vec::new(), Vec::new());
-    for (source, prefix, table) in sources() {
-        let Some(ip) = addresses.iter().find(|ip| prefix.contains(*ip)) else { continue };
+    let sources: Vec<SourceRule> = rules.iter().filter_map(SourceRule::new).collect();
+    let mut uplinks = Vec::new();
+    let mut wanted = Vec::new();
+    for source in &sources {
+        let Some(ip) = addresses.iter().find(|ip| source.prefix.contains(*ip)) else { continue };
         let interface = network.connected(*ip).and_then(|own| network.name(own.interface)).map(str::to_owned);
-        let family = source.family;
-        let first = sources().find(|(rule, ..)| rule.family == family).map_or(source.priority, |it| it.0.priority);
+        // Any earlier source rule could catch the reply of an endpoint in its prefix.
+        let first_priority = sources.iter().find(|other| other.family == source.family).unwrap_or(source).priority;
         let rule = |offset: u32, interface, action| RoutingRule {
-            family,
-            priority: first - PRIORITIES + offset,
+            family: source.family,
+            priority: first_priority - PRIORITIES + offset,
             selector: RuleSelector::Mark { value: mark(uplinks.len()), mask: MASK, interface },
             action,
         };
         wanted.push(rule(0, None, RuleAction::LookupWithoutDefault(MAIN_TABLE)));
         if interface.is_some() {
             // Coming from the uplink, a lookup is for the endpoint: a request's route, or a reply's reverse path.
-            wanted.push(rule(1, interface.clone(), RuleAction::Goto(first)));
+            wanted.push(rule(1, interface.clone(), RuleAction::Goto(first_priority)));
         }
-        wanted.push(rule(2, None, RuleAction::Lookup(table)));
-        uplinks.push(Uplink { prefix, table, interface });
+        wanted.push(rule(2, None, RuleAction::Lookup(source.table)));
+        uplinks.push(Uplink { prefix: source.prefix, table: source.table, interface });
         if uplinks.len() == MAX_UPLINKS {
             break;
         }
@@ -96,6 +105,9 @@ fn mark(number: usize) -> u32 {
 
 /// Returns the table that sets and clears the marks, or `None` if there is no uplink. Pure.
 fn table(uplinks: &[Uplink]) -> Option<Table> {
+    if uplinks.is_empty() {
+        return None;
+    }
     let mut marking = Vec::new();
     for (number, Uplink { prefix, interface, .. }) in uplinks.iter().enumerate() {
         let asked = format!("ct original {} daddr {prefix}", family_name(Family::from_ip(prefix.addr())));
@@ -105,18 +117,21 @@ fn table(uplinks: &[Uplink]) -> Option<Table> {
             marking.push(format!("iifname \"{name}\" {asked} {action}"));
         }
     }
-    let flow = service_flow();
-    let set = || vec![format!("{flow} ct status dnat meta mark & {:#x} == 0 goto set-mark", !MASQUERADE_MARK)];
-    let is_marked = format!("meta mark & 0xff000000 == {:#x} {flow}", mark(0));
-    let clear = || vec![format!("{is_marked} meta mark set meta mark & {MASQUERADE_MARK:#x}")];
+    let flow = match_service_flow();
+
+    // The mark is set in the last chain before routing, and cleared in the first one after it.
+    let set = format!("{flow} ct status dnat meta mark & {MASK:#x} == 0 goto set-mark");
     let mut chains = vec![
-        Chain::regular("set-mark", marking),
-        Chain::base("prerouting", "filter hook prerouting", i32::MAX, set()),
-        Chain::base("output", "route hook output", i32::MAX, set()),
+        TableChain::regular("set-mark", marking),
+        TableChain::base("prerouting", "filter hook prerouting", i32::MAX, vec![set.clone()]),
+        TableChain::base("output", "route hook output", i32::MAX, vec![set]),
     ];
-    let after_routing = ["input", "forward", "postrouting"];
-    chains.extend(after_routing.map(|hook| Chain::base(hook, &format!("filter hook {hook}"), i32::MIN, clear())));
-    (!uplinks.is_empty()).then(|| Table { chains, ..Table::default() })
+    let is_marked = format!("meta mark & 0xff000000 == {:#x} {flow}", mark(0));
+    let clear = format!("{is_marked} meta mark set meta mark & {MASQUERADE_MARK:#x}");
+    for hook in ["input", "forward", "postrouting"] {
+        chains.push(TableChain::base(hook, &format!("filter hook {hook}"), i32::MIN, vec![clear.clone()]));
+    }
+    Some(Table { sets: Vec::new(), chains })
 }
 
 /// Installs the routing rules for the source rules that cover any of `addresses`, and returns their uplinks. Without
@@ -150,44 +165,26 @@ pub type Applied = Option<Result<Vec<Uplink>, String>>;
 
 /// Keeps the nftables table in place until cancelled, and leaves it there.
 pub async fn maintain(
-    namespace: Option<PathBuf>,
-    mut applied: watch::Receiver<Applied>,
+    options: Options,
+    applied: watch::Receiver<Applied>,
     reporter: Reporter,
     cancel: CancellationToken,
 ) {
-    let (mut keeper, mut has_reported) = (TableKeeper::default(), false);
-    let mut interval = None;
-    loop {
-        let wait = async {
-            tokio::select! {
-                Ok(()) = applied.changed() => {}
-                () = tokio::time::sleep(interval.unwrap_or_default()), if interval.is_some() => {}
-                else => std::future::pending().await,
-            }
+    let mut keeper = TableKeeper::new(&options.inventory, TableFamily::Inet, UPLINKS_TABLE);
+    // A host that never had such a rule does not report the condition.
+    let mut is_relevant = false;
+    let sync = move |uplinks: Result<Vec<Uplink>, String>| {
+        is_relevant |= uplinks != Ok(Vec::new());
+        let result = match uplinks {
+            Ok(uplinks) => keeper.sync(table(&uplinks).as_ref()).map_err(|error| error.to_string()),
+            Err(error) => Err(error),
         };
-        if cancel.run_until_cancelled(wait).await.is_none() {
-            return;
+        if is_relevant {
+            reporter.set_conditions(vec![condition(result.as_ref().err().map(String::as_str))]);
         }
-        let Some(uplinks) = applied.borrow_and_update().clone() else { continue };
-        let is_needed = !uplinks.as_ref().is_ok_and(Vec::is_empty);
-        let (namespace, mut current) = (namespace.clone(), std::mem::take(&mut keeper));
-        let sync = move || {
-            let synced = uplinks.and_then(|uplinks| {
-                let synced = in_namespace(namespace.as_deref(), || current.sync(TABLE, table(&uplinks).as_ref()));
-                synced.and_then(|result| result).map_err(|error| error.to_string())
-            });
-            (synced.err(), current)
-        };
-        // Not cancelled, so that no change outlives this task.
-        let error;
-        (error, keeper) = spawn_blocking(sync).await.unwrap_or_default();
-        interval = if error.is_some() { Some(RETRY_DELAY) } else { is_needed.then_some(CHECK_INTERVAL) };
-        // A host that never had such a rule does not report the condition.
-        has_reported |= is_needed;
-        if has_reported {
-            reporter.set_conditions(vec![condition(error.as_deref())]);
-        }
-    }
+        if result.is_ok() { keeper.status() } else { Status::Failed }
+    };
+    keeper::maintain(options.namespace, SCHEDULE, applied, cancel, sync).await;
 }
 
 /// Only a warning, because the agent cannot know whether any client is behind such an uplink.

@@ -5,8 +5,10 @@
 //! the kernel must be read again.
 
 pub mod capabilities;
+pub(crate) mod catalog;
 pub mod dry_run;
 pub mod ipvs_model;
+pub(crate) mod keeper;
 pub mod linux;
 pub mod model;
 pub mod network;

@@ -1,7 +1,7 @@
 //! Local outlier ejection: stops choosing an endpoint that fails on this node, without waiting for the servers.
 //!
-//! 1. The kernel records the endpoints that leave a SYN unanswered (`signal`). Where it cannot, endpoints are checked
-//!    in turn (`active`).
+//! 1. The kernel records the endpoints that leave a SYN unanswered (`handshakes`, `signal`). Where it cannot, endpoints
+//!    are checked in turn (`active`).
 //! 2. The agent connects to a suspect itself (`confirmation`), and to other endpoints until one accepts (`search`).
 //!    `prober` runs both, and `detector` remembers which endpoints are failing.
 //! 3. The reconciler leaves those out of the rules, as [`crate::plan::ejection`] selects. [`Ejections`] is the state
@@ -18,6 +18,7 @@ mod attempts;
 mod confirmation;
 mod detector;
 mod ejections;
+mod handshakes;
 mod index;
 mod probe;
 mod prober;
@@ -33,7 +34,9 @@ mod task;
 pub use ejections::Ejections;
 
 use crate::kernel::KernelError;
-use crate::kernel::linux::{EventLoop, remove_handshake_tables};
+use crate::kernel::keeper::{self, Inventory};
+use crate::kernel::linux::{EventLoop, in_namespace};
+use crate::plan::host::OUTLIER_TABLE;
 use crate::server_link::ServerLink;
 use crate::view::shared::SharedView;
 use fairlead_proto::tasks::Tasks;
@@ -58,9 +61,14 @@ pub struct Context {
 /// Starts outlier detection. It has its own thread, because its sockets belong in the rules' network namespace and its
 /// probes are timed.
 pub fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) {
+    start_with(context, Inventory::default(), tasks, cancel);
+}
+
+/// Like [`start`], and enters its tables in `inventory`.
+pub(crate) fn start_with(context: Context, inventory: Inventory, tasks: &mut Tasks, cancel: &CancellationToken) {
     let cancel = cancel.clone();
     let event_loop = EventLoop::new("outlier", context.namespace.as_deref());
-    tasks.spawn("outlier", event_loop.run(async move || task::run(context, cancel).await));
+    tasks.spawn("outlier", event_loop.run(async move || task::run(context, inventory, cancel).await));
 }
 
 /// Removes what outlier detection installed in the kernel. Blocks.
@@ -68,5 +76,5 @@ pub fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) {
 /// # Errors
 /// Returns [`KernelError`] if its tables cannot be listed or removed.
 pub fn clean(namespace: Option<&Path>) -> Result<(), KernelError> {
-    remove_handshake_tables(namespace)
+    in_namespace(namespace, || keeper::remove_tables(OUTLIER_TABLE))?
 }

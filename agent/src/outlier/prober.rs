@@ -5,10 +5,10 @@
 //! - No attempt that started before a stall is used after it.
 //! - Each purpose of an attempt has a rate limit of its own, so that none starves another.
 
-use crate::kernel::linux::HandshakeTable;
 use crate::outlier::attempts::{Attempt, AttemptId, Attempts};
 use crate::outlier::confirmation::{Confirmation, Verdict};
 use crate::outlier::detector::{Detector, MIN_SUSPICION_DELAY, Outcome, Reason};
+use crate::outlier::handshakes::HandshakeTable;
 use crate::outlier::index::{EndpointIndex, Group};
 use crate::outlier::rate::RateLimit;
 use crate::outlier::search::{Endpoints, Searches};

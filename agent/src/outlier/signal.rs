@@ -1,6 +1,7 @@
 //! The passive signal: keeps the kernel's handshake tables installed, and reads which endpoints do not answer.
 
-use crate::kernel::linux::HandshakeTable;
+use crate::kernel::keeper::Inventory;
+use crate::outlier::handshakes::HandshakeTable;
 use crate::plan::Family;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -16,24 +17,29 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 /// The handshake tables of the calling thread's network namespace.
 pub(super) struct Signal {
     is_ipvs: bool,
+    inventory: Inventory,
     families: BTreeMap<Family, FamilySignal>,
-    /// Since when each endpoint has left a SYN unanswered, as of `read_at`.
+    /// Since when each endpoint has left a SYN unanswered, as of the last reading.
     unanswered: BTreeMap<SocketAddr, Instant>,
-    read_at: Instant,
     next_read_at: Instant,
 }
 
 struct FamilySignal {
-    table: Option<HandshakeTable>,
+    table: HandshakeTable,
     next_check_at: Instant,
     /// The number of installations in a row that failed.
     failures: u32,
 }
 
 impl Signal {
-    pub(super) fn new(is_ipvs: bool) -> Self {
-        let now = Instant::now();
-        Self { is_ipvs, families: BTreeMap::new(), unanswered: BTreeMap::new(), read_at: now, next_read_at: now }
+    pub(super) fn new(is_ipvs: bool, inventory: Inventory) -> Self {
+        Self {
+            is_ipvs,
+            inventory,
+            families: BTreeMap::new(),
+            unanswered: BTreeMap::new(),
+            next_read_at: Instant::now(),
+        }
     }
 
     /// Reads the tables of the `watched` families, and installs those that are missing. Blocks. Returns `false`, and
@@ -43,24 +49,30 @@ impl Signal {
         if now < self.next_read_at {
             return false;
         }
-        self.families.retain(|family, signal| watched.contains(family) || signal.table.is_some());
-        for family in watched {
-            let new = || FamilySignal { table: None, next_check_at: now, failures: 0 };
-            self.families.entry(*family).or_insert_with(new).maintain(*family, self.is_ipvs, now);
+        // A table outlasts its family's last Service, but is not installed again if it is lost then.
+        self.families.retain(|family, signal| watched.contains(family) || signal.table.is_installed());
+        for &family in watched {
+            self.families.entry(family).or_insert_with(|| FamilySignal {
+                table: HandshakeTable::new(&self.inventory, family, self.is_ipvs),
+                next_check_at: now,
+                failures: 0,
+            });
         }
+        for (family, signal) in &mut self.families {
+            signal.maintain(*family, now);
+        }
+
         self.unanswered.clear();
-        self.read_at = Instant::now();
+        let read_at = Instant::now();
         for signal in self.families.values_mut() {
-            match signal.table.as_mut().map(HandshakeTable::unanswered) {
-                Some(Ok(endpoints)) => {
-                    let since = |(endpoint, silence)| Some((endpoint, self.read_at.checked_sub(silence)?));
-                    self.unanswered.extend(endpoints.into_iter().filter_map(since));
+            for (endpoint, silence) in signal.table.unanswered() {
+                if let Some(since) = read_at.checked_sub(silence) {
+                    self.unanswered.insert(endpoint, since);
                 }
-                Some(Err(_)) => signal.table = None,
-                None => {}
             }
         }
-        self.next_read_at = self.read_at + PAUSE_PER_ENDPOINT * u32::try_from(self.unanswered.len()).unwrap_or(0);
+        let endpoints = u32::try_from(self.unanswered.len()).unwrap_or(0);
+        self.next_read_at = read_at + PAUSE_PER_ENDPOINT * endpoints;
         true
     }
 
@@ -71,7 +83,7 @@ impl Signal {
 
     /// Returns whether the kernel observes the handshakes of `endpoint`.
     pub(super) fn covers(&self, endpoint: SocketAddr) -> bool {
-        self.families.get(&Family::from_ip(endpoint.ip())).is_some_and(|signal| signal.table.is_some())
+        self.families.get(&Family::from_ip(endpoint.ip())).is_some_and(|signal| signal.table.is_installed())
     }
 
     /// Returns the watched families whose table cannot be installed.
@@ -91,17 +103,19 @@ impl Signal {
 }
 
 impl FamilySignal {
-    fn maintain(&mut self, family: Family, is_ipvs: bool, now: Instant) {
+    /// Installs or repairs the table if that is due. The delay doubles with each failure.
+    fn maintain(&mut self, family: Family, now: Instant) {
         if now < self.next_check_at {
             return;
         }
-        if !self.table.as_mut().is_some_and(HandshakeTable::is_intact) {
-            let installed = HandshakeTable::install(family, is_ipvs);
-            if let (Err(error), 0) = (&installed, self.failures) {
-                tracing::warn!(%error, ?family, "cannot observe handshakes; checking endpoints actively, which is slower");
+        match self.table.sync() {
+            Ok(()) => self.failures = 0,
+            Err(error) => {
+                if self.failures == 0 {
+                    tracing::warn!(%error, ?family, "cannot observe handshakes; checking endpoints actively, which is slower");
+                }
+                self.failures = self.failures.saturating_add(1);
             }
-            self.failures = if installed.is_ok() { 0 } else { self.failures.saturating_add(1) };
-            self.table = installed.ok();
         }
         let delay = CHECK_INTERVAL.saturating_mul(2_u32.saturating_pow(self.failures));
         self.next_check_at = Instant::now() + delay.min(MAX_RETRY_DELAY);

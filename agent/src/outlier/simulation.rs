@@ -3,10 +3,10 @@
 //!
 //! Times are milliseconds since the start of a run.
 
-use crate::kernel::linux::HandshakeTable;
 use crate::outlier::active::ActiveChecks;
 use crate::outlier::attempts::AttemptId;
 use crate::outlier::detector::{Outcome, Reason};
+use crate::outlier::handshakes::HandshakeTable;
 use crate::outlier::prober::{FailedEndpoint, Observations, Response};
 use crate::outlier::state::State;
 use crate::plan::ejection::eject;

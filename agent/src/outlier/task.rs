@@ -3,6 +3,7 @@
 //! There are two kinds of scans. A *rescue* deletes the entries of pending connections to endpoints that have left the
 //! rules. A *survey* finds the endpoints that are in use, for active checks.
 
+use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::{ConntrackSocket, in_namespace};
 use crate::kernel::time_budget::TimeBudget;
 use crate::outlier::active::ActiveChecks;
@@ -65,10 +66,10 @@ struct Detection {
 }
 
 /// Runs until cancelled. The calling thread must be in the rules' network namespace, and may be blocked.
-pub(super) async fn run(context: Context, cancel: CancellationToken) {
+pub(super) async fn run(context: Context, inventory: Inventory, cancel: CancellationToken) {
     register_counters();
     let ejections = context.ejections.clone();
-    let mut detection = Detection::new(context);
+    let mut detection = Detection::new(context, inventory);
     let mut timer = Timer::new();
     loop {
         detection.step();
@@ -99,12 +100,12 @@ fn register_counters() {
 }
 
 impl Detection {
-    fn new(context: Context) -> Self {
+    fn new(context: Context, inventory: Inventory) -> Self {
         let now = Instant::now();
         let is_ipvs = context.mode == "ipvs";
         Self {
             context,
-            signal: Signal::new(is_ipvs),
+            signal: Signal::new(is_ipvs, inventory),
             active: ActiveChecks::new(now),
             attempts: JoinSet::new(),
             in_flight: BTreeMap::new(),

@@ -4,6 +4,7 @@ use crate::config::{Config, RunOptions};
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::error::AgentError;
 use crate::host::conditions::Reporter;
+use crate::kernel::keeper::Inventory;
 use crate::sync::Failover;
 use crate::{announce, host_monitor, outlier, path};
 use fairlead_proto::tasks::Tasks;
@@ -20,10 +21,12 @@ pub(super) fn start(
     options: &RunOptions,
     dataplane: &DataplaneQueries,
     conditions: &Reporter,
+    inventory: &Inventory,
     tasks: &mut Tasks,
     cancel: &CancellationToken,
 ) -> Failover {
-    let (mut failover, DataplaneQueries { mode, namespace, shared, progress, .. }) = (Failover::default(), dataplane);
+    let DataplaneQueries { mode, namespace, shared, progress, .. } = dataplane;
+    let mut failover = Failover::default();
     // The gauges exist even if their tasks do not run.
     metrics::gauge!("fairlead_agent_addresses", "state" => "owner").set(0);
     metrics::gauge!("fairlead_agent_monitored_hosts").set(0);
@@ -40,7 +43,7 @@ pub(super) fn start(
         link: failover.link.clone(),
         ejections: failover.ejections.clone(),
     };
-    outlier::start(context, tasks, cancel);
+    outlier::start_with(context, inventory.clone(), tasks, cancel);
     let context = announce::Context {
         node_name: config.node_name.clone(),
         mode,
@@ -55,6 +58,7 @@ pub(super) fn start(
         host: conditions.subscribe(),
         failing_locally: failover.ejections.failing_locally(),
         packets_per_second: options.announce_rate,
+        inventory: inventory.clone(),
     };
     let (support, addresses) = announce::start_with(context, announce_options, tasks, cancel);
     failover.support = Some(support);

@@ -6,7 +6,7 @@ mod pod_network;
 mod workloads;
 
 use crate::config::{Config, DnsListen, Mode, RunOptions};
-use crate::diagnostics::inspect::Inspector;
+use crate::diagnostics::inspect::{Inspector, WithInventory};
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::dns::{self, NodeDns};
 use crate::error::{AgentError, run_blocking};
@@ -15,6 +15,7 @@ use crate::host::{DnsAddress, Host};
 use crate::kernel::Kernel;
 use crate::kernel::capabilities;
 use crate::kernel::dry_run::DryRun;
+use crate::kernel::keeper::{self, Inventory};
 use crate::kernel::linux::{Iptables, Ipvs, Nftables};
 use crate::kernel::prefix_history::PrefixHistory;
 use crate::plan::{ChainNames, HostFacts, IptablesPlane, IpvsPlane, NftablesPlane, NodeFacts, Plane};
@@ -29,7 +30,7 @@ use crate::view::shared::{ClusterFacts, SharedView};
 use crate::view::store;
 use crate::view::store::{SavedState, ViewStore};
 use crate::workload::systemd::Bus;
-use crate::{announce, host, outlier, shutdown, sync};
+use crate::{announce, host, shutdown, sync};
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::v1::Hello;
@@ -168,9 +169,15 @@ impl Startup {
         let (read_tx, read_rx) = mpsc::channel(READ_REQUEST_CAPACITY);
         let drift_reports: Arc<DriftReports> = Arc::default();
         let reader = KernelReader { kernel: kernel.clone(), asks: read_tx };
+        let inventory = Inventory::default();
+        let inspect = WithInventory {
+            data_plane: Inspector { reader, facts: facts.clone() },
+            inventory: inventory.clone(),
+            namespace: namespace.clone(),
+        };
         let dataplane = Arc::new(DataplaneQueries {
             mode,
-            inspect: Box::new(Inspector { reader, facts: facts.clone() }),
+            inspect: Box::new(inspect),
             drifts: drift_reports.clone(),
             facts: facts.clone(),
             shared: shared.clone(),
@@ -178,18 +185,20 @@ impl Startup {
             progress: progress_rx.clone(),
         });
         let greeting = build_greeting(&config, mode, node_ip);
-        let host_options = host_options(&config, &options, mode == "ipvs");
+        let host_options = host_options(&config, &options, mode == "ipvs", &inventory);
         let host = match mode {
             "dry-run" => Host::unmanaged(node_ip),
             _ => Host::start(host_options, &config.servers, node_ip, &mut tasks, &cancel).await?,
         };
         tasks.spawn_infallible("hangs", host::hangs::report(host.reporter(), cancel.clone()));
-        pod_network::start(&config, &options, &shared, &host, &mut tasks, &cancel).await;
+        pod_network::start(&config, &options, &shared, &host, &inventory, &mut tasks, &cancel).await;
         shared.set_dns_address(dns.listener);
         if let Some(address) = dns.node_local {
+            let address = address.with_inventory(inventory.clone());
             tasks.spawn_infallible("dns address", address.maintain(Some(host.reporter()), cancel.clone()));
         }
-        let failover = failover::start(&config, &options, &dataplane, &host.reporter(), &mut tasks, &cancel);
+        let failover =
+            failover::start(&config, &options, &dataplane, &host.reporter(), &inventory, &mut tasks, &cancel);
         let (link, ejections) = (failover.link.clone(), failover.ejections.clone());
         let sync =
             SyncClient::from_parts(greeting, certificate.clone(), shared.clone(), dataplane, store, loaded.cluster)
@@ -302,10 +311,11 @@ pub async fn cleanup(chain_prefix: &str, state_dir: &Path) -> Result<(), AgentEr
     let previous_prefixes = PrefixHistory::read(state_dir, &names).previous;
     let state_dir = state_dir.to_owned();
     run_blocking(move || {
-        announce::clean(None)?;
-        outlier::clean(None)?;
-        crate::pod_network::remove_all()?;
-        host::clean(&state_dir)?;
+        // The rules go last, because they guard the routes and the forwarding that the agent has set up.
+        announce::remove_routes()?;
+        crate::pod_network::remove_routes()?;
+        host::undo_settings(&state_dir)?;
+        keeper::remove_all()?;
         modes::clean_all(None, &names, &previous_prefixes)
     })
     .await
@@ -399,7 +409,7 @@ fn build_greeting(config: &Config, mode: &str, node_ip: IpAddr) -> Greeting {
     Greeting { hello, servers: config.servers.clone() }
 }
 
-fn host_options(config: &Config, options: &RunOptions, is_ipvs: bool) -> host::Options {
+fn host_options(config: &Config, options: &RunOptions, is_ipvs: bool, inventory: &Inventory) -> host::Options {
     host::Options {
         namespace: config.netns.clone(),
         state_dir: config.state_dir.clone(),
@@ -410,6 +420,7 @@ fn host_options(config: &Config, options: &RunOptions, is_ipvs: bool) -> host::O
         routes_pods: is_ipvs && !(config.pod_cidrs.is_empty() && config.cluster_cidrs.is_empty()),
         follows_node_ip: config.node_ip.is_none() && config.netns.is_none(),
         other_node_ip: config.other_node_ip,
+        inventory: inventory.clone(),
     }
 }
 

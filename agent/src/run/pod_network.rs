@@ -2,6 +2,7 @@
 
 use crate::config::{Config, RunOptions};
 use crate::host::Host;
+use crate::kernel::keeper::Inventory;
 use crate::pod_network::{Inputs, Options, PodNetwork};
 use crate::view::shared::SharedView;
 use fairlead_proto::tasks::Tasks;
@@ -14,6 +15,7 @@ pub(super) async fn start(
     run_options: &RunOptions,
     shared: &Arc<SharedView>,
     host: &Host,
+    inventory: &Inventory,
     tasks: &mut Tasks,
     cancel: &CancellationToken,
 ) {
@@ -26,6 +28,7 @@ pub(super) async fn start(
         masquerade_all: config.masquerade_all,
         wireguard_endpoint: run_options.wireguard_endpoint,
         wireguard_keepalive_seconds: run_options.wireguard_keepalive_seconds,
+        inventory: inventory.clone(),
     };
     let inputs =
         Inputs { shared: shared.clone(), network: controller.subscribe_network(), node_ip: host.node_ip.clone() };

@@ -6,12 +6,12 @@
 //! again after restoring its source. No packet ever reaches the device.
 
 use crate::host::bridges::select::Bridge;
-use crate::kernel::linux::BRIDGE_CHAIN_PREFIX;
+use crate::kernel::catalog::{BRIDGE_FORWARD_CHAIN, BRIDGE_PREROUTING_CHAIN};
+use crate::kernel::keeper::{Chain, Jump, Position};
 use crate::kernel::network::{RoutingRule, RuleAction, RuleSelector};
 use crate::plan::Family;
 use crate::plan::host::SERVICE_FLOW_MARK;
 use crate::plan::iptables::rule::service_flow_match;
-use std::fmt::Write as _;
 
 /// The packet mark of a reply, next to those that select virtual servers. A whole byte, so that no other program's
 /// packets have it by chance.
@@ -21,20 +21,18 @@ const MASK: u32 = 0xff00_0000;
 /// The table with the route to the IPVS device.
 pub const ROUTING_TABLE: u32 = 17_400;
 
-/// The built-in chains of the `mangle` table that jump to ours, and the end of that chain's name.
-const HOOKS: [(&str, &str); 2] = [("PREROUTING", "IN"), ("FORWARD", "FWD")];
-
 /// The rules of one family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Detour {
-    /// The rules for each of [`HOOKS`].
-    rules: [Vec<String>; 2],
+    prerouting: Vec<String>,
+    forward: Vec<String>,
 }
 
 /// Returns the rules of a family, or `None` if it needs none. The guard needs the `physdev` match, which would load
 /// `br_netfilter` and so turn it on; it is left out unless that module `is_loaded`.
 pub fn plan(family: Family, bridges: &[Bridge], is_loaded: bool) -> Option<Detour> {
-    let (mut prerouting, mut forward) = (Vec::new(), Vec::new());
+    let mut prerouting = Vec::new();
+    let mut forward = Vec::new();
     for Bridge { name, rerouted, guarded, .. } in bridges {
         if rerouted.contains(&family) {
             let reply = format!("-m conntrack --ctstate SNAT --ctdir REPLY {}", service_flow_match());
@@ -50,7 +48,7 @@ pub fn plan(family: Family, bridges: &[Bridge], is_loaded: bool) -> Option<Detou
     if !prerouting.is_empty() {
         forward.push(format!("-m mark --mark {MARK:#x}/{MASK:#x} -j MARK --set-xmark 0x0/{MASK:#x}"));
     }
-    (!forward.is_empty()).then_some(Detour { rules: [prerouting, forward] })
+    (!forward.is_empty()).then_some(Detour { prerouting, forward })
 }
 
 /// Returns the routing rule for [`MARK`]. Only local addresses take precedence.
@@ -62,34 +60,20 @@ pub fn routing_rule(family: Family) -> RoutingRule {
 impl Detour {
     /// Whether the rules set [`MARK`].
     pub fn needs_route(&self) -> bool {
-        !self.rules[0].is_empty()
+        !self.prerouting.is_empty()
     }
-}
 
-/// Returns Fairlead's lines in the output of `iptables -t mangle -S`.
-pub fn own_lines(listed: &str) -> Vec<String> {
-    listed.lines().filter(|line| line.contains(BRIDGE_CHAIN_PREFIX)).map(str::to_owned).collect()
-}
-
-/// Returns the input for `iptables-restore --noflush` that replaces `own_lines` with `wanted`.
-pub fn restore_input(own_lines: &[String], wanted: Option<&Detour>) -> String {
-    let (mut declarations, mut changes) = (String::new(), String::new());
-    for (position, (built_in, suffix)) in HOOKS.into_iter().enumerate() {
-        let (chain, head) = (format!("{BRIDGE_CHAIN_PREFIX}{suffix}"), format!("-A {built_in} "));
-        // Declaring a chain empties it. Writing to a String cannot fail.
-        let _ = writeln!(declarations, ":{chain} - [0:0]");
-        for jump in own_lines.iter().filter_map(|line| line.strip_prefix(&head)) {
-            let _ = writeln!(changes, "-D {built_in} {jump}");
-        }
-        let _ = match wanted {
-            Some(detour) => {
-                detour.rules[position].iter().for_each(|rule| changes.extend(["-A ", &chain, " ", rule, "\n"]));
-                writeln!(changes, "-I {built_in} -j {chain}")
-            }
-            None => writeln!(changes, "-X {chain}"),
+    /// Returns the chains of the `mangle` table.
+    pub fn chains(&self) -> [Chain; 2] {
+        let chain = |name, from, rules: &[String]| {
+            let jump = Jump { from, matches: String::new(), position: Position::Anywhere };
+            Chain { name, rules: rules.to_vec(), jumps: vec![jump] }
         };
+        [
+            chain(BRIDGE_PREROUTING_CHAIN, "PREROUTING", &self.prerouting),
+            chain(BRIDGE_FORWARD_CHAIN, "FORWARD", &self.forward),
+        ]
     }
-    format!("*mangle\n{declarations}{changes}COMMIT\n")
 }
 
 #[cfg(test)]
@@ -109,15 +93,5 @@ mod tests {
         assert_eq!(plan(Family::V6, &guarded, false), None);
         assert!(!plan(Family::V6, &guarded, true).unwrap().needs_route());
         assert_eq!(plan(Family::V4, &guarded, true), None);
-    }
-
-    #[test]
-    fn removal_preserves_foreign_rules() {
-        let listed = "-N FAIRLEAD-BRIDGES-IN\n-A PREROUTING -j FAIRLEAD-BRIDGES-IN\n-A PREROUTING -j LIBVIRT_PRT\n";
-        assert_eq!(
-            restore_input(&own_lines(listed), None),
-            "*mangle\n:FAIRLEAD-BRIDGES-IN - [0:0]\n:FAIRLEAD-BRIDGES-FWD - [0:0]\n\
-             -D PREROUTING -j FAIRLEAD-BRIDGES-IN\n-X FAIRLEAD-BRIDGES-IN\n-X FAIRLEAD-BRIDGES-FWD\nCOMMIT\n"
-        );
     }
 }

@@ -13,18 +13,18 @@ mod install;
 mod select;
 mod table;
 
-pub(super) use install::remove_all;
+pub(super) use install::remove_routes;
 
 use crate::host::Options;
 use crate::host::conditions::{self, Reporter};
-use crate::host::inet_table::has_nftables_data_plane;
 use crate::kernel::KernelError;
-use crate::kernel::linux::{RouteSocket, in_namespace, sysctl};
+use crate::kernel::keeper::{self, Inventory, TableFamily, TableId};
+use crate::kernel::linux::{RouteSocket, spawn_in_namespace, sysctl};
 use crate::kernel::network::{Link, Network};
+use crate::last_error::LastError;
 use crate::plan::Family;
 use crate::plan::host::TransitGuard;
 use crate::plan::service::Protocol;
-use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::{HostCondition, HostConditionState};
 use fairlead_proto::view::{NamespacedName, ServiceView};
 use install::Installer;
@@ -35,9 +35,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-/// Name of the nftables table, in the `inet` family.
-pub(crate) const TABLE: &str = "fairlead-bridges";
 
 const CONDITION: &str = "BridgesForwardServices";
 /// Interval for checking the sysctls and the rules, neither of which announces all its changes.
@@ -112,17 +109,26 @@ pub(super) async fn maintain(
     cancel: CancellationToken,
 ) {
     let interval = if options.is_ipvs { IPVS_CHECK_INTERVAL } else { CHECK_INTERVAL };
-    let mut state = Some(State::default());
+    // `None` before the first pass, and after one that did not return it.
+    let mut state: Option<State> = None;
+    let mut last_error = LastError::default();
     let mut has_changed = cancel.run_until_cancelled(inputs.wait_for(|inputs| inputs.host.is_some())).await.is_some();
     while !cancel.is_cancelled() {
-        let (started, mut current) = (Instant::now(), state.take().unwrap_or_default());
-        if std::mem::take(&mut has_changed) {
+        let started = Instant::now();
+        let mut current = state.take().unwrap_or_else(|| State::new(&options.inventory));
+        if has_changed {
             current.read_inputs(&inputs.borrow_and_update());
         }
-        let options = options.clone();
-        let sync = move || in_namespace(options.namespace.as_deref(), || (current.sync(&options), current));
+        let sync = {
+            let options = options.clone();
+            move || (current.sync(&options), current)
+        };
         // Not cancelled, so that no change outlives this task.
-        if let Ok(Ok((condition, current))) = spawn_blocking(sync).await {
+        let synced = spawn_in_namespace(options.namespace.clone(), sync).await;
+        if let Some(error) = last_error.update(&synced) {
+            tracing::warn!(error, "cannot check the rules for the host's bridges; retrying");
+        }
+        if let Ok((condition, current)) = synced {
             reporter.set_conditions(Vec::from_iter(condition));
             state = Some(current);
         }
@@ -139,7 +145,6 @@ pub(super) async fn maintain(
     }
 }
 
-#[derive(Default)]
 struct State {
     host: HostState,
     frontends: BTreeSet<Frontend>,
@@ -150,18 +155,34 @@ struct State {
     /// Whether the data plane was iptables at the last sync.
     is_iptables: bool,
     installer: Installer,
-    /// The last installation's error, and its time.
-    failure: Option<(String, Instant)>,
+    installed_at: Instant,
+    /// The error of the last installation.
+    failure: LastError,
     /// A host that never had such a bridge does not report the condition.
     has_reported: bool,
 }
 
 impl State {
+    fn new(inventory: &Inventory) -> Self {
+        Self {
+            host: HostState::default(),
+            frontends: BTreeSet::new(),
+            links: None,
+            bridges: None,
+            is_iptables: false,
+            installer: Installer::new(inventory),
+            installed_at: Instant::now(),
+            failure: LastError::default(),
+            has_reported: false,
+        }
+    }
+
     fn read_inputs(&mut self, inputs: &Inputs) {
         self.host = inputs.host.clone().unwrap_or_default();
         let frontends = inputs.frontends.values().flatten().copied();
         self.frontends = if self.has_bridges() { frontends.collect() } else { BTreeSet::new() };
-        (self.links, self.bridges) = (None, None);
+        self.links = None;
+        self.bridges = None;
     }
 
     fn has_bridges(&self) -> bool {
@@ -169,25 +190,22 @@ impl State {
     }
 
     fn is_idle(&self) -> bool {
-        !self.has_bridges() && self.failure.is_none()
+        !self.has_bridges() && self.failure.get().is_none()
     }
 
     /// Brings the rules up to date, and returns the condition. Blocks.
     fn sync(&mut self, options: &Options) -> Option<HostCondition> {
-        if self.failure.as_ref().is_none_or(|(_, at)| at.elapsed() >= RETRY_DELAY) {
-            let error = self.install(options).err().map(|error| error.to_string());
-            if error.is_some() && error.as_ref() != self.failure.as_ref().map(|(old, _)| old) {
+        if self.failure.get().is_none() || self.installed_at.elapsed() >= RETRY_DELAY {
+            let result = self.install(options);
+            self.installed_at = Instant::now();
+            if let Some(error) = self.failure.update(&result) {
                 tracing::warn!(error, "cannot install the rules for the host's bridges; retrying");
             }
-            self.failure = error.map(|error| (error, Instant::now()));
         }
         let bridges = self.bridges.as_ref()?;
         self.has_reported |= bridges.iter().any(|bridge| !bridge.rerouted.is_empty());
-        let obstacle = match &self.failure {
-            _ if !options.manage_network => Some(Obstacle::Unmanaged),
-            Some((error, _)) => Some(Obstacle::Error(error)),
-            None => None,
-        };
+        let obstacle =
+            if options.manage_network { self.failure.get().map(Obstacle::Error) } else { Some(Obstacle::Unmanaged) };
         self.has_reported.then(|| condition(bridges, obstacle, &self.host.forwarded))
     }
 
@@ -199,7 +217,7 @@ impl State {
         let none = BTreeMap::new();
         let links = self.links.as_ref().unwrap_or(&none);
         let bridges = select::bridges(links, read_sysctls(), &self.host);
-        let is_iptables = !options.is_ipvs && !bridges.is_empty() && !has_nftables_data_plane();
+        let is_iptables = !options.is_ipvs && !bridges.is_empty() && !has_nftables_data_plane()?;
         if self.bridges.as_ref() != Some(&bridges) || self.is_iptables != is_iptables {
             let managed = if options.manage_network { &bridges[..] } else { &[] };
             if options.is_ipvs {
@@ -208,10 +226,15 @@ impl State {
                 let own_macs = select::own_macs(links);
                 self.installer.want_table(table::plan(managed, &own_macs, &self.frontends, is_iptables));
             }
-            (self.bridges, self.is_iptables) = (Some(bridges), is_iptables);
+            self.bridges = Some(bridges);
+            self.is_iptables = is_iptables;
         }
         self.installer.sync()
     }
+}
+
+fn has_nftables_data_plane() -> Result<bool, KernelError> {
+    keeper::table_exists(TableId { family: TableFamily::Ip, name: crate::plan::nftables::structure::TABLE })
 }
 
 fn read_sysctls() -> Sysctls {

@@ -15,7 +15,7 @@
 
 use crate::host::bridges::Frontend;
 use crate::host::bridges::select::{Bridge, Mac};
-use crate::host::inet_table::{Chain, Table, only, service_flow};
+use crate::kernel::keeper::{Set, Table, TableChain, match_family, match_service_flow};
 use crate::plan::Family;
 use crate::plan::nftables::set::family_name;
 use std::collections::BTreeSet;
@@ -30,13 +30,6 @@ const AFTER_SERVICES: i32 = -79;
 
 const PREROUTING: &str = "filter hook prerouting";
 
-const SETS: &str = "set own-macs { type ether_addr; }
-set addresses-ip { type ipv4_addr; }
-set addresses-ip6 { type ipv6_addr; }
-set untracked-ip { type ipv4_addr . inet_proto . inet_service; }
-set untracked-ip6 { type ipv6_addr . inet_proto . inet_service; }
-";
-
 /// Returns the table, or `None` if it is not needed.
 pub fn plan(
     bridges: &[Bridge],
@@ -46,38 +39,59 @@ pub fn plan(
 ) -> Option<Table> {
     let mut chains = rerouting_chains(bridges);
     chains.extend(guard_chain(bridges));
-    let macs = own_macs.iter().chain([&BYPASSED]);
-    let mut elements: BTreeSet<_> = macs.map(|mac| ("own-macs".to_owned(), render_mac(*mac))).collect();
-    if !frontends.is_empty() && bridges.iter().any(|bridge| !bridge.filtered.is_empty()) {
+    let has_passing_frames = !frontends.is_empty() && bridges.iter().any(|bridge| !bridge.filtered.is_empty());
+    if has_passing_frames {
         chains.extend(passing_chains(bridges, is_iptables));
-        for Frontend { address, protocol, is_restricted } in frontends {
-            let (ip, family) = (address.ip(), family_name(Family::from_ip(address.ip())));
-            elements.insert((format!("addresses-{family}"), ip.to_string()));
-            if is_iptables && *is_restricted {
-                let element = format!("{ip} . {} . {}", protocol.name(), address.port());
-                elements.insert((format!("untracked-{family}"), element));
-            }
-        }
     }
-    (!chains.is_empty()).then_some(Table { sets: SETS, chains, elements })
+    if chains.is_empty() {
+        return None;
+    }
+
+    let passing = |family| {
+        let in_family = move |frontend: &&Frontend| Family::from_ip(frontend.address.ip()) == family;
+        frontends.iter().filter(move |frontend| has_passing_frames && in_family(frontend))
+    };
+    let addresses = |family| passing(family).map(|frontend| frontend.address.ip());
+    let untracked = |family| {
+        let restricted = passing(family).filter(|frontend| is_iptables && frontend.is_restricted);
+        restricted.map(|Frontend { address, protocol, .. }| {
+            format!("{} . {} . {}", address.ip(), protocol.name(), address.port())
+        })
+    };
+    let macs = own_macs.iter().chain([&BYPASSED]).map(|mac| render_mac(*mac));
+    let sets = vec![
+        Set::new("own-macs", "type ether_addr;", macs),
+        Set::new("addresses-ip", "type ipv4_addr;", addresses(Family::V4)),
+        Set::new("addresses-ip6", "type ipv6_addr;", addresses(Family::V6)),
+        Set::new("untracked-ip", "type ipv4_addr . inet_proto . inet_service;", untracked(Family::V4)),
+        Set::new("untracked-ip6", "type ipv6_addr . inet_proto . inet_service;", untracked(Family::V6)),
+    ];
+    Some(Table { sets, chains })
 }
 
-fn rerouting_chains(bridges: &[Bridge]) -> Vec<Chain> {
-    let (mut chains, mut dispatch) = (Vec::new(), Vec::new());
+fn rerouting_chains(bridges: &[Bridge]) -> Vec<TableChain> {
+    let mut chains = Vec::new();
+    let mut dispatch = Vec::new();
     for bridge in bridges.iter().filter(|bridge| !bridge.rerouted.is_empty()) {
-        let (flow, mac) = (service_flow(), render_mac(bridge.mac));
+        let flow = match_service_flow();
+        let mac = render_mac(bridge.mac);
         // By index, because older kernels drop the ingress chain with its device, and another may take the name.
         let to_host = format!("{flow} iif {} ether daddr {mac}", bridge.index);
-        dispatch.extend(bridge.rerouted.iter().map(|family| format!("{to_host} {} goto untranslate", only(*family))));
+        dispatch.extend(
+            bridge.rerouted.iter().map(|family| format!("{to_host} {} goto untranslate", match_family(*family))),
+        );
         let mut rules = vec![format!("ether daddr != {mac} accept"), format!("{flow} goto translate")];
-        rules.extend(bridge.rerouted.iter().map(|family| format!("ct state invalid {} goto bypassed", only(*family))));
+        rules.extend(
+            bridge.rerouted.iter().map(|family| format!("ct state invalid {} goto bypassed", match_family(*family))),
+        );
         let hook = format!("filter hook ingress device \"{}\"", bridge.name);
-        chains.push(Chain::base(&format!("ingress-{}", bridge.index), &hook, i32::MIN, rules));
+        chains.push(TableChain::base(&format!("ingress-{}", bridge.index), &hook, i32::MIN, rules));
     }
     if chains.is_empty() {
         return chains;
     }
-    let (mut untranslate, mut translate) = (Vec::new(), Vec::new());
+    let mut untranslate = Vec::new();
+    let mut translate = Vec::new();
     for ip in Family::ALL.map(family_name) {
         for (direction, opposite, nat) in [("original", "reply", "dnat"), ("reply", "original", "snat")] {
             let set = format!("ct direction {direction} ct status {nat} {ip} daddr set ct");
@@ -93,16 +107,16 @@ fn rerouting_chains(bridges: &[Bridge]) -> Vec<Chain> {
         format!("ether daddr set {}", render_mac(BYPASSED)),
     ];
     chains.extend([
-        Chain::regular("untranslate", untranslate),
-        Chain::regular("translate", translate),
-        Chain::regular("bypassed", bypassed),
-        Chain::base("after-prerouting", PREROUTING, i32::MAX, dispatch),
+        TableChain::regular("untranslate", untranslate),
+        TableChain::regular("translate", translate),
+        TableChain::regular("bypassed", bypassed),
+        TableChain::base("after-prerouting", PREROUTING, i32::MAX, dispatch),
     ]);
     chains
 }
 
 /// `br_netfilter` gives every unicast frame the packet type `host`, so `other` marks those with a concealed destination.
-fn passing_chains(bridges: &[Bridge], is_iptables: bool) -> Vec<Chain> {
+fn passing_chains(bridges: &[Bridge], is_iptables: bool) -> Vec<TableChain> {
     let dispatch = |target: &str| {
         let filtered = bridges.iter().filter(|bridge| !bridge.filtered.is_empty());
         let passing = "meta pkttype host ether daddr != @own-macs";
@@ -120,28 +134,28 @@ fn passing_chains(bridges: &[Bridge], is_iptables: bool) -> Vec<Chain> {
         untrack.push(format!("{ip} saddr . meta l4proto . th sport @untracked-{ip} notrack"));
     }
     let mut chains = vec![
-        Chain::regular("conceal", conceal),
-        Chain::regular("reveal", reveal),
-        Chain::base("before-services", PREROUTING, BEFORE_SERVICES, dispatch("conceal")),
-        Chain::base("after-services", PREROUTING, AFTER_SERVICES, vec!["meta pkttype other goto reveal".into()]),
+        TableChain::regular("conceal", conceal),
+        TableChain::regular("reveal", reveal),
+        TableChain::base("before-services", PREROUTING, BEFORE_SERVICES, dispatch("conceal")),
+        TableChain::base("after-services", PREROUTING, AFTER_SERVICES, vec!["meta pkttype other goto reveal".into()]),
     ];
     if is_iptables {
-        chains.push(Chain::regular("untrack", untrack));
-        chains.push(Chain::base("before-conntrack", PREROUTING, BEFORE_CONNTRACK, dispatch("untrack")));
+        chains.push(TableChain::regular("untrack", untrack));
+        chains.push(TableChain::base("before-conntrack", PREROUTING, BEFORE_CONNTRACK, dispatch("untrack")));
     }
     chains
 }
 
 /// A routed packet still has the header of the frame that brought it, which was addressed to this host.
-fn guard_chain(bridges: &[Bridge]) -> Option<Chain> {
+fn guard_chain(bridges: &[Bridge]) -> Option<TableChain> {
     let drops = bridges.iter().flat_map(|Bridge { index, guarded, .. }| {
         guarded
             .iter()
-            .map(move |family| format!("iif {index} oif {index} ether daddr @own-macs {} drop", only(*family)))
+            .map(move |family| format!("iif {index} oif {index} ether daddr @own-macs {} drop", match_family(*family)))
     });
-    let allowed = ["ct state established,related accept".to_owned(), format!("{} accept", service_flow())];
+    let allowed = ["ct state established,related accept".to_owned(), format!("{} accept", match_service_flow())];
     let is_needed = bridges.iter().any(|bridge| !bridge.guarded.is_empty());
-    is_needed.then(|| Chain::base("forward", "filter hook forward", 0, allowed.into_iter().chain(drops).collect()))
+    is_needed.then(|| TableChain::base("forward", "filter hook forward", 0, allowed.into_iter().chain(drops).collect()))
 }
 
 fn render_mac(mac: Mac) -> String {
@@ -151,9 +165,12 @@ fn render_mac(mac: Mac) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::host::bridges::TABLE;
     use crate::host::bridges::select::tests::lan_bridge;
+    use crate::kernel::catalog::BRIDGES_TABLE;
+    use crate::kernel::keeper::{TableFamily, TableId};
     use crate::plan::service::Protocol;
+
+    const TABLE: TableId = TableId { family: TableFamily::Inet, name: BRIDGES_TABLE };
 
     fn frontend(address: &str) -> Frontend {
         Frontend { address: address.parse().unwrap(), protocol: Protocol::Tcp, is_restricted: false }

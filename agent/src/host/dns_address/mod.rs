@@ -9,12 +9,14 @@ mod probe;
 mod rules;
 
 pub use install::Backend;
-pub(super) use install::remove_all;
+pub(super) use install::{remove_address, remove_rules};
 
 use crate::host::conditions::Reporter;
 use crate::kernel::KernelError;
-use crate::kernel::linux::in_namespace;
-use fairlead_proto::simulation::spawn_blocking;
+use crate::kernel::keeper::Inventory;
+use crate::kernel::linux::{in_namespace, spawn_in_namespace};
+use crate::last_error::LastError;
+use install::Installer;
 use monitor::Monitor;
 use std::path::PathBuf;
 use std::time::Duration;
@@ -29,6 +31,7 @@ pub struct DnsAddress {
     namespace: Option<PathBuf>,
     /// `None` in dry-run mode.
     backend: Option<Backend>,
+    inventory: Inventory,
 }
 
 impl DnsAddress {
@@ -36,7 +39,12 @@ impl DnsAddress {
     /// `backend`. Dry-run mode has none, and then no method changes anything.
     #[must_use]
     pub fn new(namespace: Option<PathBuf>, backend: impl Into<Option<Backend>>) -> Self {
-        Self { namespace, backend: backend.into() }
+        Self { namespace, backend: backend.into(), inventory: Inventory::default() }
+    }
+
+    /// Makes [`Self::maintain`] enter the rules in `inventory`.
+    pub(crate) fn with_inventory(self, inventory: Inventory) -> Self {
+        Self { inventory, ..self }
     }
 
     /// Adds the address and its rules, and then removes the rules of other modes. Blocks. Idempotent, and several
@@ -47,8 +55,8 @@ impl DnsAddress {
     pub fn install(&self) -> Result<(), KernelError> {
         let Some(backend) = self.backend else { return Ok(()) };
         in_namespace(self.namespace.as_deref(), || -> Result<(), KernelError> {
-            install::add(backend)?;
-            if let Err(error) = install::remove_rules(Some(backend)) {
+            Installer::new(&self.inventory, backend).install()?;
+            if let Err(error) = install::remove_rules_except(backend) {
                 tracing::warn!(%error, "cannot remove the node-local DNS rules of a previous mode");
             }
             Ok(())
@@ -63,7 +71,10 @@ impl DnsAddress {
         if self.backend.is_none() {
             return Ok(());
         }
-        in_namespace(self.namespace.as_deref(), remove_all)?
+        in_namespace(self.namespace.as_deref(), || {
+            remove_rules()?;
+            remove_address()
+        })?
     }
 
     /// Restores the address and its rules whenever they are missing, and publishes the condition
@@ -73,15 +84,20 @@ impl DnsAddress {
         // A reporter without receivers still logs each change.
         let reporter = reporter.unwrap_or_default();
         let mut monitor: Option<Monitor> = None;
+        let mut last_error = LastError::default();
         while !cancel.is_cancelled() {
-            let (namespace, previous) = (self.namespace.clone(), monitor.take());
+            let previous = monitor.take();
+            let inventory = self.inventory.clone();
             let check = move || {
-                let mut monitor = previous.unwrap_or_else(|| Monitor::new(backend));
+                let mut monitor = previous.unwrap_or_else(|| Monitor::new(&inventory, backend));
                 (monitor.check(), monitor)
             };
             // Not cancelled, so that no repair outlives this task.
-            let checked = spawn_blocking(move || in_namespace(namespace.as_deref(), check)).await;
-            if let Ok(Ok((condition, current))) = checked {
+            let checked = spawn_in_namespace(self.namespace.clone(), check).await;
+            if let Some(error) = last_error.update(&checked) {
+                tracing::warn!(error, "cannot check the node-local DNS address; retrying");
+            }
+            if let Ok((condition, current)) = checked {
                 reporter.set_conditions(vec![condition]);
                 monitor = Some(current);
             }

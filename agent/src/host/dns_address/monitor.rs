@@ -4,12 +4,13 @@
 //! rules are counted over netlink. iptables-legacy cannot be read that way, so iptables is also listed periodically.
 
 use crate::host::conditions;
-use crate::host::dns_address::install::{self, Backend};
+use crate::host::dns_address::install::{Backend, Installer};
 use crate::host::dns_address::probe::Probe;
-use crate::host::dns_address::rules::{BUILT_IN, FRONTEND, LISTENER, NFTABLES_CHAINS};
+use crate::host::dns_address::rules::{FRONTEND, LISTENER};
+use crate::kernel::catalog::DNS_CHAINS;
+use crate::kernel::keeper::{Inventory, Status};
 use crate::kernel::linux::Nftables;
 use crate::plan::Family;
-use crate::plan::host::{DNS_CHAIN, DNS_TABLE};
 use fairlead_proto::v1::{HostCondition, HostConditionState};
 use std::time::{Duration, Instant};
 
@@ -23,14 +24,23 @@ const MAX_UNANSWERED: u32 = 5;
 
 /// Checks and repairs the network namespace of the calling thread, which must be the same for every call.
 pub struct Monitor {
-    backend: Backend,
+    installer: Installer,
     probe: Probe,
     /// `None` if the kernel has no nftables.
     nftables: Option<Nftables>,
-    /// The time of the last installation, and the number of rules per chain at that time.
-    installed: Option<(Instant, Vec<Option<usize>>)>,
+    /// `None` until a listing has found the iptables rules in place.
+    last_listing: Option<ListingResult>,
     failure: Option<Failure>,
 }
+
+/// When the iptables rules were last found in place, and what can show cheaply that they still are.
+struct ListingResult {
+    at: Instant,
+    rule_counts: RuleCounts,
+}
+
+/// The number of rules in Fairlead's chain and in each one that jumps to it. `None` if netlink cannot tell.
+type RuleCounts = Vec<Option<usize>>;
 
 /// A repair that failed.
 struct Failure {
@@ -41,18 +51,26 @@ struct Failure {
 
 impl Monitor {
     /// Creates a monitor whose first check installs the address and the rules.
-    pub fn new(backend: Backend) -> Self {
-        let nftables = Some(Nftables::new(None)).filter(Nftables::is_supported);
-        Self { backend, probe: Probe::default(), nftables, installed: None, failure: None }
+    pub fn new(inventory: &Inventory, backend: Backend) -> Self {
+        Self {
+            installer: Installer::new(inventory, backend),
+            probe: Probe::default(),
+            nftables: Some(Nftables::new(None)).filter(Nftables::is_supported),
+            last_listing: None,
+            failure: None,
+        }
     }
 
     /// Repairs what is missing, and returns the node condition. Blocks.
     pub fn check(&mut self) -> HostCondition {
+        let may_repair = self.failure.as_ref().is_none_or(|failure| failure.at.elapsed() >= failure.retry_delay);
         if self.probe.send().is_ok() && self.rules_are_unchanged() {
             self.failure = None;
-        } else if self.failure.as_ref().is_none_or(|failure| failure.at.elapsed() >= failure.retry_delay) {
-            let previous = self.failure.as_ref().map(|failure| failure.retry_delay);
-            let retry_delay = previous.map_or(MIN_RETRY_DELAY, |delay| MAX_RETRY_DELAY.min(delay * 2));
+        } else if may_repair {
+            let retry_delay = match &self.failure {
+                Some(previous) => MAX_RETRY_DELAY.min(previous.retry_delay * 2),
+                None => MIN_RETRY_DELAY,
+            };
             self.failure = self.repair().map(|condition| Failure { condition, at: Instant::now(), retry_delay });
         }
         match &self.failure {
@@ -71,9 +89,9 @@ impl Monitor {
 
     /// Installs the address and the rules. Returns a warning if queries still do not reach the listener.
     fn repair(&mut self) -> Option<HostCondition> {
-        self.installed = None;
-        let counts = self.count_rules();
-        if let Err(error) = install::add(self.backend) {
+        self.last_listing = None;
+        let rule_counts = self.count_iptables_rules();
+        if let Err(error) = self.installer.install() {
             let message = format!("the address or the rules for {FRONTEND} cannot be installed: {error}");
             return Some(warning(
                 "InstallFailed",
@@ -82,25 +100,26 @@ impl Monitor {
             ));
         }
         // Another program may have changed the counts too, so only a run that leaves them alone confirms them.
-        self.installed = (counts == self.count_rules()).then(|| (Instant::now(), counts));
+        if rule_counts == self.count_iptables_rules() {
+            self.last_listing = Some(ListingResult { at: Instant::now(), rule_counts });
+        }
         let error = self.probe.send().err()?;
         let message = format!("a query to {FRONTEND} does not reach {LISTENER}: {error}");
         let fix = format!("exempt {} from the host's own NOTRACK, DNAT and OUTPUT filter rules", FRONTEND.ip());
         Some(warning("NotTranslated", &message, &fix))
     }
 
-    fn rules_are_unchanged(&self) -> bool {
-        self.installed.as_ref().is_some_and(|(at, counts)| {
-            (self.backend == Backend::Nftables || at.elapsed() < RESYNC_INTERVAL) && *counts == self.count_rules()
-        })
+    fn rules_are_unchanged(&mut self) -> bool {
+        if let Installer::Nftables(keeper) = &mut self.installer {
+            return keeper.status() == Status::Installed && !keeper.has_drifted();
+        }
+        let Some(listing) = &self.last_listing else { return false };
+        listing.at.elapsed() < RESYNC_INTERVAL && listing.rule_counts == self.count_iptables_rules()
     }
 
-    fn count_rules(&self) -> Vec<Option<usize>> {
-        let (table, chains) = match self.backend {
-            Backend::Nftables => (DNS_TABLE, NFTABLES_CHAINS.to_vec()),
-            Backend::Iptables => ("nat", BUILT_IN.into_iter().chain([DNS_CHAIN]).collect()),
-        };
-        chains.into_iter().map(|chain| self.nftables.as_ref()?.count_rules(Family::V4, table, chain).ok()).collect()
+    fn count_iptables_rules(&self) -> RuleCounts {
+        let count = |chain: &&str| self.nftables.as_ref()?.count_rules(Family::V4, DNS_CHAINS.table, chain).ok();
+        DNS_CHAINS.built_in.iter().chain(DNS_CHAINS.names).map(count).collect()
     }
 }
 

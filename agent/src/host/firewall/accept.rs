@@ -3,10 +3,11 @@
 //! A packet must be accepted by every table on its way, so an accept in Fairlead's own nftables table would not override a
 //! DROP policy in iptables. The chain is therefore in iptables' filter table, in all modes.
 
+use crate::kernel::catalog::ACCEPT_CHAINS;
+use crate::kernel::keeper::{Chain, Jump, Listing, Position, restore_input};
 use crate::plan::host::ACCEPT_CHAIN;
 use crate::plan::iptables::rule::service_flow_match;
 use fairlead_proto::model::pod_network::BRIDGE;
-use std::fmt::Write as _;
 
 /// The built-in chains that can jump to the accept chain.
 pub const BUILT_IN: [&str; 2] = ["INPUT", "FORWARD"];
@@ -17,63 +18,45 @@ pub const BUILT_IN: [&str; 2] = ["INPUT", "FORWARD"];
 /// `wanted`, before every foreign rule, but is only added to a chain that has such a rule or a restrictive policy.
 #[must_use]
 pub fn plan(listed: &str, wanted: &[&str], chain_prefix: &str) -> String {
-    plan_with(listed, wanted, chain_prefix, &[])
+    let listing = Listing(listed.to_owned());
+    let chain = chain(&listing, wanted, chain_prefix, Vec::new());
+    restore_input(&ACCEPT_CHAINS, &listing, chain.as_slice())
 }
 
 /// Returns the IPv6 rules that the pod network's bridge needs, unless Docker manages this table.
 ///
 /// Before version 27, Docker accepts its containers' forwarded packets only in IPv4. No rule matches a packet for the host.
-pub(super) fn ipv6_bridge_rules(listed: &str) -> Vec<String> {
-    if listed.contains("-j DOCKER") {
+pub(super) fn ipv6_bridge_rules(listing: &Listing) -> Vec<String> {
+    if listing.0.contains("-j DOCKER") {
         return Vec::new();
     }
-    let outwards =
-        ["2000::/3", "fc00::/7"].map(|all| format!("-d {all} -i {BRIDGE} -m addrtype ! --dst-type LOCAL -j ACCEPT"));
-    [format!("-i {BRIDGE} -o {BRIDGE} -j ACCEPT")].into_iter().chain(outwards).collect()
+    let mut rules = vec![format!("-i {BRIDGE} -o {BRIDGE} -j ACCEPT")];
+    // All global and all unique local addresses.
+    for outside in ["2000::/3", "fc00::/7"] {
+        rules.push(format!("-d {outside} -i {BRIDGE} -m addrtype ! --dst-type LOCAL -j ACCEPT"));
+    }
+    rules
 }
 
-/// Like [`plan`], with `more` rules in the accept chain.
-pub(super) fn plan_with(listed: &str, wanted: &[&str], chain_prefix: &str, more: &[String]) -> String {
-    let rules = |chain: &str| -> Vec<&str> {
-        let head = format!("-A {chain} ");
-        listed.lines().filter_map(|line| line.strip_prefix(&head)).collect()
-    };
-    let jump = format!("-j {ACCEPT_CHAIN}");
-    let is_ours = |rule: &&str| {
-        let target = rule.rsplit_once("-j ").map_or("", |(_, target)| target);
-        target.split_once('-').is_some_and(|(prefix, _)| prefix == "FAIRLEAD" || prefix == chain_prefix)
-    };
-    let (mut changes, mut is_used) = (String::new(), false);
-    for chain in BUILT_IN {
-        let rules = rules(chain);
-        let jumps: Vec<&str> = rules.iter().copied().filter(|rule| rule.ends_with(&jump)).collect();
-        let is_closed = listed.lines().any(|line| line == format!("-P {chain} DROP")) || !rules.iter().all(is_ours);
-        let needs_jump = wanted.contains(&chain) && (is_closed || !jumps.is_empty());
-        is_used |= needs_jump;
-        if needs_jump && jumps == [&jump] && rules.iter().copied().take_while(is_ours).any(|rule| rule == jump) {
-            continue;
-        }
-        // Writing to a String cannot fail.
-        for rule in jumps {
-            let _ = writeln!(changes, "-D {chain} {rule}");
-        }
-        if needs_jump {
-            let _ = writeln!(changes, "-I {chain} {jump}");
+/// Returns the chain that [`plan`] installs, with `more_rules` at its end, or `None` if no built-in chain needs it.
+pub(super) fn chain(listing: &Listing, wanted: &[&str], chain_prefix: &str, more_rules: Vec<String>) -> Option<Chain> {
+    let position = Position::BeforeForeignRules { chain_prefix: Some(chain_prefix.to_owned()) };
+    let mut jumps = Vec::new();
+    for from in BUILT_IN.into_iter().filter(|built_in| wanted.contains(built_in)) {
+        let has_foreign_rule = listing.rules(from).iter().any(|rule| !position.may_follow(rule));
+        let may_drop = has_foreign_rule || listing.has_drop_policy(from);
+        // A jump stays once it exists, so that it is there when a firewall that is being reloaded closes again.
+        let has_jump = !listing.jumps(from, ACCEPT_CHAIN).is_empty();
+        if may_drop || has_jump {
+            jumps.push(Jump { from, matches: String::new(), position: position.clone() });
         }
     }
-    let accepts = [&[format!("{} -j ACCEPT", service_flow_match())], more].concat();
-    let exists = listed.lines().any(|line| line == format!("-N {ACCEPT_CHAIN}"));
-    // Declaring a chain empties it.
-    let declare = format!(":{ACCEPT_CHAIN} - [0:0]");
-    let body = match (is_used, exists) {
-        (true, _) if rules(ACCEPT_CHAIN) != accepts => {
-            let lines: Vec<_> = accepts.iter().map(|rule| format!("-A {ACCEPT_CHAIN} {rule}\n")).collect();
-            format!("{declare}\n{}{changes}", lines.concat())
-        }
-        (false, true) => format!("{declare}\n{changes}-X {ACCEPT_CHAIN}\n"),
-        _ => changes,
-    };
-    if body.is_empty() { body } else { format!("*filter\n{body}COMMIT\n") }
+    if jumps.is_empty() {
+        return None;
+    }
+    let mut rules = vec![format!("{} -j ACCEPT", service_flow_match())];
+    rules.extend(more_rules);
+    Some(Chain { name: ACCEPT_CHAIN, rules, jumps })
 }
 
 #[cfg(test)]
@@ -110,8 +93,8 @@ mod tests {
 
     #[test]
     fn leaves_the_bridge_to_a_docker_that_manages_ipv6() {
-        assert_eq!(ipv6_bridge_rules("-A FORWARD -j ufw6-before-forward\n").len(), 3);
-        assert!(ipv6_bridge_rules("-A FORWARD -j DOCKER-USER\n").is_empty());
+        assert_eq!(ipv6_bridge_rules(&Listing("-A FORWARD -j ufw6-before-forward\n".into())).len(), 3);
+        assert!(ipv6_bridge_rules(&Listing("-A FORWARD -j DOCKER-USER\n".into())).is_empty());
     }
 
     #[test]

@@ -5,20 +5,25 @@
 //! notifications.
 
 pub mod accept;
+mod accept_chains;
 pub mod probes;
 pub(super) mod programs;
 
 use crate::host::Options;
 use crate::host::conditions::{self, FIREWALL, Reporter};
 use crate::host::usage::Usage;
-use crate::kernel::KernelError;
-use crate::kernel::linux::{NftablesWatch, in_namespace};
+use crate::kernel::linux::{NftablesWatch, in_namespace, spawn_in_namespace};
+use crate::kernel::{KernelError, catalog, keeper};
+use crate::last_error::LastError;
 use crate::plan::published::PublishedPort;
+use accept_chains::AcceptChains;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::HostConditionState;
 use probes::Context;
 use programs::Rules;
-use std::sync::Arc;
+use std::io;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -47,13 +52,15 @@ pub struct Firewall {
     options: Options,
     reporter: Reporter,
     discovered: watch::Sender<Vec<PublishedPort>>,
+    accept_chains: Arc<Mutex<AcceptChains>>,
 }
 
 impl Firewall {
     /// Creates the task and syncs the accept chain once.
     pub async fn open(options: Options, reporter: Reporter, discovered: watch::Sender<Vec<PublishedPort>>) -> Self {
-        let firewall = Self { options, reporter, discovered };
-        firewall.sync_accept_chains(&mut None).await;
+        let accept_chains = Arc::new(Mutex::new(AcceptChains::new(options.clone())));
+        let firewall = Self { options, reporter, discovered, accept_chains };
+        firewall.sync_accept_chains(&mut LastError::default()).await;
         firewall
     }
 
@@ -72,10 +79,12 @@ impl Firewall {
 
     /// Syncs the accept chain after each foreign change, and then signals `changes`.
     async fn accept_chain_loop(&self, changes: &watch::Sender<()>) {
-        let (mut notified, mut last_error) = (self.listen(), None);
+        let mut notified = self.listen();
+        let mut last_error = LastError::default();
         loop {
             let started = Instant::now();
-            let must_poll = self.sync_accept_chains(&mut last_error).await || last_error.is_some();
+            self.sync_accept_chains(&mut last_error).await;
+            let must_poll = last_error.get().is_some() || self.has_legacy_tables().await;
             changes.send_replace(());
             let elapsed = started.elapsed();
             sleep(MIN_PAUSE.max(elapsed)).await;
@@ -84,7 +93,7 @@ impl Firewall {
             let legacy_appears = async {
                 loop {
                     sleep(LEGACY_INTERVAL).await;
-                    if !must_poll && self.in_namespace(programs::has_legacy_tables).await == Some(true) {
+                    if !must_poll && self.has_legacy_tables().await {
                         return;
                     }
                 }
@@ -97,30 +106,29 @@ impl Firewall {
         }
     }
 
-    /// Syncs the accept chain and returns whether the host has legacy tables. A repeated error is logged once.
-    async fn sync_accept_chains(&self, last_error: &mut Option<String>) -> bool {
-        let wanted: &[&str] = match &self.options {
-            Options { manage_firewall: false, .. } => &[],
-            // IPVS mode accepts in INPUT with its own chain, after it has enforced source ranges.
-            Options { is_ipvs: true, .. } => &["FORWARD"],
-            _ => &accept::BUILT_IN,
-        };
-        let prefix = self.options.chain_prefix.clone();
-        let work = move || (sync_accept_chains(wanted, &prefix), programs::has_legacy_tables());
-        let Some((synced, has_legacy)) = self.in_namespace(work).await else { return false };
-        let error = synced.err().map(|error| error.to_string());
-        if error.is_some() && error != *last_error {
+    async fn sync_accept_chains(&self, last_error: &mut LastError) {
+        let chains = self.accept_chains.clone();
+        let synced = self.in_namespace(move || chains.locked().sync().map_err(io::Error::other)).await;
+        if let Some(error) = last_error.update(&synced.flatten()) {
             tracing::warn!(error, "cannot accept Service traffic in the host's firewall; retrying");
         }
-        *last_error = error;
-        has_legacy
+    }
+
+    async fn has_legacy_tables(&self) -> bool {
+        // If the namespace cannot be entered, `sync_accept_chains` logs that.
+        self.in_namespace(keeper::has_legacy_tables).await.unwrap_or(false)
     }
 
     /// Signals foreign changes to nftables. The channel is closed if the kernel has no nftables.
     fn listen(&self) -> mpsc::Receiver<()> {
         let (sender, receiver) = mpsc::channel(1);
-        let Ok(Ok(socket)) = in_namespace(self.options.namespace.as_deref(), NftablesWatch::open) else {
-            return receiver;
+        let opened = in_namespace(self.options.namespace.as_deref(), NftablesWatch::open);
+        let socket = match opened.map_err(io::Error::other).flatten() {
+            Ok(socket) => socket,
+            Err(error) => {
+                tracing::info!(%error, "nftables does not announce changes to the host's firewall, so it is polled");
+                return receiver;
+            }
         };
         let own_chains = format!("{}-", self.options.chain_prefix);
         let forward = move || {
@@ -182,7 +190,9 @@ impl Firewall {
             None => {
                 let prefix = self.options.chain_prefix.clone();
                 let read = self.in_namespace(move || programs::read_rules(needs_nat, &prefix)).await;
-                cached.insert((Arc::new(read.ok_or("its network namespace is gone")??), needs_nat)).0.clone()
+                let rules = Arc::new(read.map_err(|error| error.to_string())??);
+                *cached = Some((rules.clone(), needs_nat));
+                rules
             }
         };
         let discovered = probes::discover_published(&endpoints, &context, &rules.all);
@@ -196,10 +206,9 @@ impl Firewall {
         Ok(())
     }
 
-    /// Runs blocking work in the rules' network namespace; `None` if that cannot be entered.
-    async fn in_namespace<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> Option<T> {
-        let namespace = self.options.namespace.clone();
-        spawn_blocking(move || in_namespace(namespace.as_deref(), work)).await.ok()?.ok()
+    /// Runs blocking work in the rules' network namespace.
+    async fn in_namespace<T: Send + 'static>(&self, work: impl FnOnce() -> T + Send + 'static) -> io::Result<T> {
+        spawn_in_namespace(self.options.namespace.clone(), work).await
     }
 }
 
@@ -208,10 +217,5 @@ impl Firewall {
 /// # Errors
 /// The first removal that fails.
 pub fn remove_accept_chains() -> Result<(), KernelError> {
-    sync_accept_chains(&[], "")
-}
-
-fn sync_accept_chains(wanted: &[&str], chain_prefix: &str) -> Result<(), KernelError> {
-    let synced = programs::tables("filter")?.into_iter().map(|table| table.sync_accept_chain(wanted, chain_prefix));
-    synced.fold(Ok(()), Result::and)
+    keeper::remove_chains(&catalog::ACCEPT_CHAINS)
 }

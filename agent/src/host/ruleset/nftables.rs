@@ -14,9 +14,9 @@ const OWN_TABLES: [&str; 6] = [
     crate::plan::nftables::structure::TABLE,
     crate::plan::host::DNS_TABLE,
     crate::plan::host::OUTLIER_TABLE,
-    crate::host::POOLS_TABLE,
-    crate::host::bridges::TABLE,
-    crate::host::source_routes::TABLE,
+    crate::kernel::catalog::POOLS_TABLE,
+    crate::kernel::catalog::BRIDGES_TABLE,
+    crate::kernel::catalog::UPLINKS_TABLE,
 ];
 
 /// The foreign `ip`, `ip6` and `inet` tables of a ruleset.

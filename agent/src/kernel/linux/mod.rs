@@ -25,8 +25,7 @@ pub use ipvs::{Connection, Ipvs, SysctlStatus, preflight};
 pub use namespace::in_namespace;
 pub(crate) use namespace::{EventLoop, spawn_in_namespace};
 pub use nftables::Nftables;
-pub(crate) use nftables::handshakes::{HandshakeTable, remove_handshake_tables};
-pub(crate) use nftables::netlink::Watch as NftablesWatch;
+pub(crate) use nftables::netlink::{NftSocket, Watch as NftablesWatch};
 pub(crate) use program::run;
 pub use rtnetlink::{NetworkWatch, RouteSocket};
 pub(crate) use wire::parse_address as address_of;
@@ -34,8 +33,3 @@ pub(crate) use wire::parse_address as address_of;
 #[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::kernel::linux::*;
-
-/// Name of the iptables mangle chain that passes connections on to an address's former owner. No data plane owns it.
-pub(crate) const HANDOFF_CHAIN: &str = "FAIRLEAD-HANDOFF";
-/// Name prefix of the iptables mangle chains for bridges. No data plane owns them either.
-pub(crate) const BRIDGE_CHAIN_PREFIX: &str = "FAIRLEAD-BRIDGES-";

@@ -7,11 +7,10 @@
 //! Invariant: a result that was read before a write is never used after it.
 
 use crate::kernel::KernelError;
+use crate::kernel::catalog;
 use crate::kernel::linux::program;
 use crate::kernel::linux::save::save;
-use crate::kernel::linux::{BRIDGE_CHAIN_PREFIX, HANDOFF_CHAIN};
 use crate::plan::Family;
-use crate::plan::host::{ACCEPT_CHAIN, DNS_CHAIN};
 use crate::plan::ipvs::Op;
 use crate::plan::ipvs::chain::{JUMPS, Table};
 use crate::plan::ipvs::set::PREFIX;
@@ -216,12 +215,9 @@ fn parse_save_output(text: &str) -> (Lines, Lines) {
     (chains, jumps)
 }
 
-/// Returns whether `chain` belongs to IPVS mode. The accept chain, the DNS chain and the chains for bridges have the
-/// same prefix, but are managed separately.
+/// Returns whether `chain` belongs to IPVS mode. The chains of other features have the same prefix.
 fn is_ours(chain: &str) -> bool {
-    chain.starts_with(PREFIX)
-        && ![ACCEPT_CHAIN, DNS_CHAIN, HANDOFF_CHAIN].contains(&chain)
-        && !chain.starts_with(BRIDGE_CHAIN_PREFIX)
+    chain.starts_with(PREFIX) && !catalog::has_chain(chain)
 }
 
 fn is_built_in(chain: &str) -> bool {

@@ -5,7 +5,6 @@
 //! prints is used only for a chain that this process did not write. If that text differs from the desired text, even
 //! just in formatting, the chain is rewritten in one transaction and no state is lost.
 
-pub(super) mod handshakes;
 mod listing;
 pub(super) mod netlink;
 mod text;

@@ -1,0 +1,60 @@
+//! The names of all nftables tables and iptables chains that the agent owns besides those of its data plane.
+//!
+//! A [`keeper`](crate::kernel::keeper) writes only what is listed here, and `agent cleanup` removes all of it. Cleanup
+//! goes by these lists and not by a prefix, because administrators name their own tables after Fairlead too.
+
+use crate::plan::Family;
+use crate::plan::host::{ACCEPT_CHAIN, DNS_CHAIN, DNS_TABLE, OUTLIER_TABLE};
+
+/// Refuses the unused ports of LoadBalancer addresses, and passes connections on to their former owners.
+pub(crate) const POOLS_TABLE: &str = "fairlead-pools";
+/// Makes Services work behind a bridge with `br_netfilter`.
+pub(crate) const BRIDGES_TABLE: &str = "fairlead-bridges";
+/// Marks the replies of Services for the host's source routing.
+pub(crate) const UPLINKS_TABLE: &str = "fairlead-uplinks";
+/// Guards and masquerades the pod network.
+pub(crate) const PODS_TABLE: &str = "fairlead-pods";
+
+/// The names of the nftables tables. Each may exist in several families.
+pub(crate) const TABLES: [&str; 6] = [DNS_TABLE, OUTLIER_TABLE, POOLS_TABLE, BRIDGES_TABLE, UPLINKS_TABLE, PODS_TABLE];
+
+/// The iptables chains of one feature, which are changed together.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) struct ChainGroup {
+    /// The iptables table that they are in.
+    pub table: &'static str,
+    pub names: &'static [&'static str],
+    /// The built-in chains that may jump to them.
+    pub built_in: &'static [&'static str],
+    pub families: &'static [Family],
+}
+
+/// Accepts Service traffic ahead of the host's firewall.
+pub(crate) const ACCEPT_CHAINS: ChainGroup =
+    ChainGroup { table: "filter", names: &[ACCEPT_CHAIN], built_in: &["INPUT", "FORWARD"], families: &Family::ALL };
+
+/// What [`DNS_TABLE`] does, in iptables and IPVS mode.
+pub(crate) const DNS_CHAINS: ChainGroup =
+    ChainGroup { table: "nat", names: &[DNS_CHAIN], built_in: &["PREROUTING", "OUTPUT"], families: &[Family::V4] };
+
+pub(crate) const HANDOFF_CHAIN: &str = "FAIRLEAD-HANDOFF";
+/// Passes connections on to an address's former owner where nftables cannot copy packets.
+pub(crate) const HANDOFF_CHAINS: ChainGroup =
+    ChainGroup { table: "mangle", names: &[HANDOFF_CHAIN], built_in: &["PREROUTING"], families: &Family::ALL };
+
+pub(crate) const BRIDGE_PREROUTING_CHAIN: &str = "FAIRLEAD-BRIDGES-IN";
+pub(crate) const BRIDGE_FORWARD_CHAIN: &str = "FAIRLEAD-BRIDGES-FWD";
+/// What [`BRIDGES_TABLE`] does, in IPVS mode.
+pub(crate) const BRIDGE_CHAINS: ChainGroup = ChainGroup {
+    table: "mangle",
+    names: &[BRIDGE_PREROUTING_CHAIN, BRIDGE_FORWARD_CHAIN],
+    built_in: &["PREROUTING", "FORWARD"],
+    families: &Family::ALL,
+};
+
+pub(crate) const CHAIN_GROUPS: [&ChainGroup; 4] = [&ACCEPT_CHAINS, &DNS_CHAINS, &HANDOFF_CHAINS, &BRIDGE_CHAINS];
+
+/// Returns whether an iptables chain is listed here, and therefore belongs to no data plane.
+pub(crate) fn has_chain(name: &str) -> bool {
+    CHAIN_GROUPS.iter().any(|group| group.names.contains(&name))
+}

@@ -1,0 +1,268 @@
+//! Describes an nftables table, and plans the `nft` script that installs it. Pure.
+
+use crate::plan::Family;
+use crate::plan::host::SERVICE_FLOW_MARK;
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt;
+
+/// The family of an nftables table.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum TableFamily {
+    /// IPv4 and IPv6.
+    Inet,
+    Ip,
+    Ip6,
+    Arp,
+    Bridge,
+}
+
+impl TableFamily {
+    pub const ALL: [Self; 5] = [Self::Inet, Self::Ip, Self::Ip6, Self::Arp, Self::Bridge];
+
+    fn keyword(self) -> &'static str {
+        match self {
+            Self::Inet => "inet",
+            Self::Ip => "ip",
+            Self::Ip6 => "ip6",
+            Self::Arp => "arp",
+            Self::Bridge => "bridge",
+        }
+    }
+}
+
+impl From<Family> for TableFamily {
+    fn from(family: Family) -> Self {
+        match family {
+            Family::V4 => Self::Ip,
+            Family::V6 => Self::Ip6,
+        }
+    }
+}
+
+/// Identifies a table. It is displayed as `nft` expects it, for example `inet fairlead-pods`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct TableId {
+    pub family: TableFamily,
+    pub name: &'static str,
+}
+
+impl TableId {
+    /// Returns the script that deletes the table. Adding it first makes that succeed whether or not it exists.
+    pub fn removal_script(self) -> String {
+        format!("add table {self}\ndelete table {self}\n")
+    }
+}
+
+impl fmt::Display for TableId {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{} {}", self.family.keyword(), self.name)
+    }
+}
+
+/// The content of a table, in the syntax of `nft`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct Table {
+    pub sets: Vec<Set>,
+    pub chains: Vec<TableChain>,
+}
+
+/// A named set.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct Set {
+    name: String,
+    /// The text between the braces, such as `type ipv4_addr; flags interval;`.
+    declaration: String,
+    /// `None` if rules fill the set.
+    elements: Option<BTreeSet<String>>,
+}
+
+impl Set {
+    /// A set that holds exactly these elements. No two of them may be spellings of the same value.
+    pub fn new(name: &str, declaration: &str, elements: impl IntoIterator<Item = impl ToString>) -> Self {
+        let elements = elements.into_iter().map(|element| element.to_string()).collect();
+        Self { elements: Some(elements), ..Self::dynamic(name, declaration) }
+    }
+
+    /// A set that rules fill, so that its elements are never drift.
+    pub fn dynamic(name: &str, declaration: &str) -> Self {
+        Self { name: name.to_owned(), declaration: declaration.to_owned(), elements: None }
+    }
+
+    fn elements(&self) -> &BTreeSet<String> {
+        static NONE: BTreeSet<String> = BTreeSet::new();
+        self.elements.as_ref().unwrap_or(&NONE)
+    }
+}
+
+/// A chain of a [`Table`]. Each string of `rules` must be exactly one rule.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct TableChain {
+    name: String,
+    /// The first line of a base chain.
+    declaration: Option<String>,
+    rules: Vec<String>,
+}
+
+impl TableChain {
+    /// A chain that other chains go to.
+    pub fn regular(name: &str, rules: Vec<String>) -> Self {
+        Self { name: name.to_owned(), declaration: None, rules }
+    }
+
+    /// A chain that packets enter at a hook. `hook` starts with the chain's type, as in `filter hook forward`.
+    pub fn base(name: &str, hook: &str, priority: i32, rules: Vec<String>) -> Self {
+        let declaration = format!("type {hook} priority {priority};");
+        Self { declaration: Some(declaration), ..Self::regular(name, rules) }
+    }
+}
+
+/// Matches the packets of Service connections.
+pub(crate) fn match_service_flow() -> String {
+    format!("ct mark & {SERVICE_FLOW_MARK:#x} == {SERVICE_FLOW_MARK:#x}")
+}
+
+/// Matches the packets of one family in an `inet` table.
+pub(crate) fn match_family(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "meta nfproto ipv4",
+        Family::V6 => "meta nfproto ipv6",
+    }
+}
+
+/// How many rules and elements a table has.
+///
+/// Drift is judged by these counts, because the kernel lists rules as bytecode that only `nft` can translate back, and
+/// starting `nft` for each check would cost far more. They reveal a flush, a deletion or an addition.
+#[derive(Debug, Default)]
+pub(super) struct Counts {
+    /// By the name of the chain. A chain without rules is left out.
+    pub rules: BTreeMap<String, usize>,
+    /// By the name of the set. An empty set is left out.
+    pub elements: BTreeMap<String, usize>,
+}
+
+impl Table {
+    /// Returns the `nft` script that turns `installed` into this table; empty if they are equal.
+    ///
+    /// If only elements differ, it changes just those. Otherwise, or without `installed`, it replaces whatever the
+    /// kernel has. Either way it is one transaction, so packets never see half of it.
+    pub fn script(&self, id: TableId, installed: Option<&Self>) -> String {
+        let mut script = String::new();
+        match installed.filter(|installed| self.has_same_structure(installed)) {
+            Some(installed) => {
+                for (new, old) in self.sets.iter().zip(&installed.sets) {
+                    // Deletions come first, because a new range may overlap an old one.
+                    script += &element_command("delete", id, new, old.elements().difference(new.elements()));
+                    script += &element_command("add", id, new, new.elements().difference(old.elements()));
+                }
+            }
+            None => {
+                script += &id.removal_script();
+                script += &self.definition(id);
+                for set in &self.sets {
+                    script += &element_command("add", id, set, set.elements().iter());
+                }
+            }
+        }
+        script
+    }
+
+    fn has_same_structure(&self, other: &Self) -> bool {
+        let is_same_set = |(own, other): (&Set, &Set)| own.name == other.name && own.declaration == other.declaration;
+        let has_same_sets = self.sets.len() == other.sets.len() && self.sets.iter().zip(&other.sets).all(is_same_set);
+        has_same_sets && self.chains == other.chains
+    }
+
+    /// Returns the table with its sets and chains, but without elements.
+    fn definition(&self, id: TableId) -> String {
+        let mut lines = vec![format!("table {id} {{")];
+        for set in &self.sets {
+            lines.push(format!("set {} {{ {} }}", set.name, set.declaration));
+        }
+        for chain in &self.chains {
+            lines.push(format!("chain {} {{", chain.name));
+            lines.extend(chain.declaration.clone());
+            lines.extend(chain.rules.iter().cloned());
+            lines.push("}".to_owned());
+        }
+        lines.join("\n") + "\n}\n"
+    }
+
+    /// Returns the names of the sets whose elements are declared.
+    pub(super) fn declared_sets(&self) -> impl Iterator<Item = &str> {
+        self.sets.iter().filter(|set| set.elements.is_some()).map(|set| set.name.as_str())
+    }
+
+    /// Describes each chain and set in which the kernel's `counts` differ from this table.
+    pub(super) fn differences(&self, counts: &Counts) -> Vec<String> {
+        // The kernel may also have rules in chains that are not declared.
+        let mut expected_rules: BTreeMap<&String, usize> = counts.rules.keys().map(|chain| (chain, 0)).collect();
+        expected_rules.extend(self.chains.iter().map(|chain| (&chain.name, chain.rules.len())));
+
+        let mut differences = Vec::new();
+        for (chain, expected) in expected_rules {
+            let found = counts.rules.get(chain).copied().unwrap_or(0);
+            if found != expected {
+                differences.push(format!("chain {chain} has {found} rule(s) instead of {expected}"));
+            }
+        }
+        for set in &self.sets {
+            let Some(elements) = &set.elements else { continue };
+            let found = counts.elements.get(&set.name).copied().unwrap_or(0);
+            if found != elements.len() {
+                differences.push(format!("set {} has {found} element(s) instead of {}", set.name, elements.len()));
+            }
+        }
+        differences
+    }
+}
+
+/// Returns the line that adds or deletes `elements`; empty if there are none.
+fn element_command<'a>(verb: &str, id: TableId, set: &Set, elements: impl Iterator<Item = &'a String>) -> String {
+    let elements: Vec<&str> = elements.map(String::as_str).collect();
+    if elements.is_empty() {
+        return String::new();
+    }
+    format!("{verb} element {id} {} {{ {} }}\n", set.name, elements.join(", "))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const ID: TableId = TableId { family: TableFamily::Inet, name: "t" };
+
+    fn table(rule: &str, ports: &[u16]) -> Table {
+        Table {
+            sets: vec![Set::new("ports", "type inet_service;", ports)],
+            chains: vec![TableChain::base("input", "filter hook input", 0, vec![rule.to_owned()])],
+        }
+    }
+
+    #[test]
+    fn first_script_replaces_whatever_exists() {
+        let expected = "add table inet t\ndelete table inet t\ntable inet t {\nset ports { type inet_service; }\n\
+                        chain input {\ntype filter hook input priority 0;\naccept\n}\n}\n\
+                        add element inet t ports { 53, 80 }\n";
+        assert_eq!(table("accept", &[53, 80]).script(ID, None), expected);
+    }
+
+    #[test]
+    fn update_touches_only_changed_elements() {
+        let installed = table("accept", &[53, 80]);
+        assert_eq!(installed.script(ID, Some(&installed)), "");
+        assert_eq!(
+            table("accept", &[53, 443]).script(ID, Some(&installed)),
+            "delete element inet t ports { 80 }\nadd element inet t ports { 443 }\n"
+        );
+    }
+
+    #[test]
+    fn changed_rule_or_set_replaces_the_table() {
+        let installed = table("accept", &[53]);
+        let other_set = Table { sets: vec![Set::new("ports", "type mark;", [53])], ..installed.clone() };
+        for changed in [table("drop", &[53]), other_set] {
+            assert_eq!(changed.script(ID, Some(&installed)), changed.script(ID, None));
+        }
+    }
+}

@@ -1,0 +1,209 @@
+//! Tests the keepers against the kernel, each in a network namespace of its own. They need root.
+
+use super::*;
+use crate::kernel::catalog::{BRIDGES_TABLE, HANDOFF_CHAIN, HANDOFF_CHAINS, PODS_TABLE};
+use crate::kernel::linux::run;
+use fairlead_testkit::namespace::{Namespaces, run_line};
+
+const NONE: [&str; 0] = [];
+
+fn on_new_host(test: impl FnOnce() + Send) {
+    let namespaces = Namespaces::new("kp");
+    namespaces.add("host").unwrap();
+    namespaces.inside("host", test);
+}
+
+fn sh(line: &str) -> String {
+    run_line(line).unwrap()
+}
+
+fn nft(script: &str) {
+    run(None, "nft", &["--file", "-"], script).unwrap();
+}
+
+/// A table with adjacent ranges, which the kernel stores in its own way, and with a set that its rules fill.
+fn table(ports: impl IntoIterator<Item = u16>) -> Table {
+    let rules = ["ip saddr @ranges accept", "tcp dport @ports add @seen { ip saddr }"];
+    Table {
+        sets: vec![
+            Set::new("ranges", "type ipv4_addr; flags interval;", ["0.0.0.0/8", "10.0.0.0/24", "10.0.1.0/24"]),
+            Set::new("ports", "type inet_service;", ports),
+            Set::dynamic("seen", "type ipv4_addr; flags dynamic;"),
+        ],
+        chains: vec![TableChain::base("input", "filter hook input", 0, rules.map(str::to_owned).into())],
+    }
+}
+
+#[test]
+fn table_drift_is_reported_and_repaired() {
+    on_new_host(|| {
+        let inventory = Inventory::default();
+        let mut keeper = TableKeeper::new(&inventory, TableFamily::Inet, PODS_TABLE);
+        let wanted = table([80]);
+        keeper.sync(Some(&wanted)).unwrap();
+        let installed = sh("nft list ruleset");
+        for (damage, expected) in [
+            ("flush ruleset", "the table is missing"),
+            ("flush table inet fairlead-pods", "chain input has 0 rule(s) instead of 2"),
+            ("insert rule inet fairlead-pods input drop", "chain input has 3 rule(s) instead of 2"),
+            ("table inet fairlead-pods { chain other { drop; }; }", "chain other has 1 rule(s) instead of 0"),
+            ("flush set inet fairlead-pods ranges", "set ranges has 0 element(s) instead of 3"),
+            ("add element inet fairlead-pods ports { 22 }", "set ports has 2 element(s) instead of 1"),
+        ] {
+            assert!(!keeper.has_drifted());
+            assert_eq!(inventory.differences().unwrap(), NONE);
+            nft(damage);
+            assert_eq!(inventory.differences().unwrap(), [format!("table inet fairlead-pods: {expected}")]);
+            keeper.sync(Some(&wanted)).unwrap();
+            assert_eq!(sh("nft list ruleset"), installed, "{damage}");
+        }
+        keeper.sync(None).unwrap();
+        assert_eq!(sh("nft list ruleset"), "");
+        assert_eq!(inventory.differences().unwrap(), NONE);
+    });
+}
+
+#[test]
+fn intact_table_is_never_replaced() {
+    on_new_host(|| {
+        let inventory = Inventory::default();
+        let mut keeper = TableKeeper::new(&inventory, TableFamily::Inet, PODS_TABLE);
+        keeper.sync(Some(&table([80]))).unwrap();
+        // A replacement would lose this element.
+        nft("add element inet fairlead-pods seen { 192.0.2.1 }");
+        // The kernel resizes a set in the background after such a change.
+        for last_port in [20_000, 20_001, 10] {
+            let wanted = table(1..=last_port);
+            for _ in 0..3 {
+                keeper.sync(Some(&wanted)).unwrap();
+                assert_eq!(inventory.differences().unwrap(), NONE);
+            }
+            nft(&format!("add table ip foreign{last_port}"));
+        }
+        assert!(sh("nft list set inet fairlead-pods seen").contains("192.0.2.1"));
+    });
+}
+
+#[test]
+fn update_of_an_exchanged_element_replaces_the_table() {
+    on_new_host(|| {
+        let mut keeper = TableKeeper::new(&Inventory::default(), TableFamily::Inet, PODS_TABLE);
+        keeper.sync(Some(&table([80]))).unwrap();
+        nft("delete element inet fairlead-pods ports { 80 }\nadd element inet fairlead-pods ports { 22 }");
+        keeper.sync(Some(&table([443]))).unwrap();
+        assert!(sh("nft list set inet fairlead-pods ports").contains("{ 443 }"));
+    });
+}
+
+#[test]
+fn rejected_table_leaves_the_installed_one_and_is_no_drift() {
+    on_new_host(|| {
+        let inventory = Inventory::default();
+        let mut keeper = TableKeeper::new(&inventory, TableFamily::Inet, PODS_TABLE);
+        keeper.sync(Some(&table([80]))).unwrap();
+        let installed = sh("nft list ruleset");
+        let invalid = Table { sets: Vec::new(), ..table([80]) };
+        assert!(keeper.sync(Some(&invalid)).is_err());
+        assert_eq!(keeper.status(), Status::Failed);
+        assert_eq!(sh("nft list ruleset"), installed);
+        assert_eq!(inventory.differences().unwrap(), NONE);
+    });
+}
+
+/// A chain whose rule iptables prints differently.
+fn chain() -> [Chain; 1] {
+    let position = Position::BeforeForeignRules { chain_prefix: None };
+    let jumps = vec![Jump { from: "PREROUTING", matches: String::new(), position }];
+    [Chain { name: HANDOFF_CHAIN, rules: vec!["-d 192.0.2.1 -p tcp --dport 80 -j DROP".to_owned()], jumps }]
+}
+
+#[test]
+fn chain_drift_is_reported_and_repaired() {
+    for program in ["iptables-nft", "iptables-legacy"] {
+        on_new_host(|| {
+            let iptables = |arguments: &str| sh(&format!("{program} -w 5 -t mangle {arguments}"));
+            let inventory = Inventory::default();
+            let mut keeper = ChainKeeper::new(&inventory, &HANDOFF_CHAINS, program);
+            assert!(keeper.sync(&chain()).unwrap());
+            let installed = iptables("-S");
+            for (damage, expected) in [
+                ("-F FAIRLEAD-HANDOFF", "chain FAIRLEAD-HANDOFF has other rules"),
+                ("-R FAIRLEAD-HANDOFF 1 -j ACCEPT", "chain FAIRLEAD-HANDOFF has other rules"),
+                ("-F PREROUTING", "the jump from PREROUTING to FAIRLEAD-HANDOFF is missing"),
+                ("-A PREROUTING -j FAIRLEAD-HANDOFF", "the jump from PREROUTING to FAIRLEAD-HANDOFF has changed"),
+            ] {
+                assert!(!keeper.sync(&chain()).unwrap(), "{program} rewrote an intact chain");
+                assert_eq!(inventory.differences().unwrap(), NONE);
+                iptables(damage);
+                assert_eq!(inventory.differences().unwrap(), [format!("{program} -t mangle: {expected}")]);
+                assert!(keeper.sync(&chain()).unwrap());
+                assert_eq!(iptables("-S"), installed, "{program} {damage}");
+            }
+
+            // Another program's own rule is no drift, but the jump moves ahead of it.
+            iptables("-I PREROUTING -j ACCEPT");
+            assert_eq!(inventory.differences().unwrap(), NONE);
+            assert!(keeper.sync(&chain()).unwrap());
+            assert!(iptables("-S PREROUTING").ends_with("-j FAIRLEAD-HANDOFF\n-A PREROUTING -j ACCEPT\n"));
+        });
+    }
+}
+
+#[test]
+fn rejected_chain_is_an_error() {
+    on_new_host(|| {
+        let inventory = Inventory::default();
+        let [mut invalid] = chain();
+        invalid.rules = vec!["-j NO-SUCH-TARGET".to_owned()];
+        assert!(ChainKeeper::new(&inventory, &HANDOFF_CHAINS, "iptables").sync(&[invalid]).is_err());
+        assert_eq!(inventory.differences().unwrap(), NONE);
+    });
+}
+
+#[test]
+fn cleanup_removes_the_whole_catalog_and_nothing_else() {
+    on_new_host(|| {
+        let programs = ["iptables-nft", "iptables-legacy", "ip6tables-nft"];
+        let list_iptables = || {
+            let list =
+                |program: &str| ["filter", "nat", "mangle"].map(|table| sh(&format!("{program} -w 5 -t {table} -S")));
+            programs.map(list)
+        };
+        nft("add table inet fairlead-of-the-administrator");
+        for program in programs {
+            sh(&format!("{program} -w 5 -N FAIRLEAD-OF-THE-ADMIN"));
+            sh(&format!("{program} -w 5 -A INPUT -j FAIRLEAD-OF-THE-ADMIN"));
+        }
+        let foreign = list_iptables();
+
+        let inventory = Inventory::default();
+        for name in catalog::TABLES {
+            TableKeeper::new(&inventory, TableFamily::Inet, name).sync(Some(&table([80]))).unwrap();
+        }
+        TableKeeper::new(&inventory, TableFamily::Ip6, BRIDGES_TABLE).sync(Some(&Table::default())).unwrap();
+        for group in catalog::CHAIN_GROUPS {
+            let jump = |&from| Jump { from, matches: String::new(), position: Position::Anywhere };
+            let chain = |&name| Chain { name, rules: Vec::new(), jumps: group.built_in.iter().map(jump).collect() };
+            let chains: Vec<Chain> = group.names.iter().map(chain).collect();
+            let has_ipv6 = group.families.len() > 1;
+            for program in programs.into_iter().filter(|program| has_ipv6 || !program.starts_with("ip6")) {
+                assert!(ChainKeeper::new(&inventory, group, program).sync(&chains).unwrap());
+            }
+        }
+
+        remove_all().unwrap();
+        assert_eq!(list_iptables(), foreign);
+        let tables = sh("nft list tables");
+        let named_fairlead: Vec<&str> = tables.lines().filter(|line| line.contains("fairlead")).collect();
+        assert_eq!(named_fairlead, ["table inet fairlead-of-the-administrator"]);
+    });
+}
+
+#[test]
+fn cleanup_creates_no_table() {
+    on_new_host(|| {
+        remove_all().unwrap();
+        assert_eq!(sh("nft list tables"), "");
+        assert!(!has_legacy_tables());
+    });
+}

@@ -1,0 +1,129 @@
+//! The nftables table in which the kernel records the endpoints that leave a SYN unanswered.
+//!
+//! A SYN of a Service connection adds its endpoint to the set `unanswered`, and any SYN-ACK from that endpoint removes
+//! it. The set is therefore almost empty however many endpoints are busy, and cheap to read. Adding and removing an
+//! element for every connection would be slow, so SYNs are ignored while the endpoint is in the short-lived set
+//! `answered`.
+//!
+//! Invariant: the table changes no packet and no verdict.
+
+use crate::kernel::KernelError;
+use crate::kernel::keeper::{Inventory, Set, Table, TableChain, TableKeeper, match_service_flow};
+use crate::kernel::linux::NftSocket;
+use crate::kernel::linux::wire::parse_address;
+use crate::plan::Family;
+use crate::plan::host::OUTLIER_TABLE;
+use crate::plan::nftables::set::family_name;
+use std::net::SocketAddr;
+use std::time::Duration;
+
+/// How long SYNs are ignored after a SYN-ACK.
+const ANSWERED_TIMEOUT: Duration = Duration::from_millis(50);
+/// Sizes of the two sets. Removed elements count until the kernel collects them, once a second.
+const MAX_UNANSWERED: u32 = 8_192;
+const MAX_ANSWERED: u32 = 65_535;
+/// A priority at which every packet passes after its endpoint was selected. The modes with NAT select it at -100.
+const AFTER_DESTINATION_NAT: i32 = -80;
+/// The same for IPVS, which selects it late in the input and output hooks.
+const AFTER_IPVS: i32 = 110;
+
+/// The table of one family, in the network namespace of the calling thread.
+pub(super) struct HandshakeTable {
+    family: Family,
+    content: Table,
+    keeper: TableKeeper,
+    /// `None` while the table is not installed.
+    socket: Option<NftSocket>,
+}
+
+impl HandshakeTable {
+    /// How long an endpoint stays in `unanswered` if it never answers.
+    pub const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(3);
+
+    pub fn new(inventory: &Inventory, family: Family, is_ipvs: bool) -> Self {
+        let keeper = TableKeeper::new(inventory, family.into(), OUTLIER_TABLE);
+        Self { family, content: plan(family, is_ipvs), keeper, socket: None }
+    }
+
+    /// Installs or repairs the table.
+    pub fn sync(&mut self) -> Result<(), KernelError> {
+        let socket = self.socket.take();
+        self.keeper.sync(Some(&self.content))?;
+        let socket = socket.map_or_else(NftSocket::open, Ok);
+        self.socket = Some(socket.map_err(|source| KernelError::Netlink { what: OUTLIER_TABLE.into(), source })?);
+        Ok(())
+    }
+
+    pub fn is_installed(&self) -> bool {
+        self.socket.is_some()
+    }
+
+    /// Returns the endpoints that have answered no SYN since they were sent one, and how long ago that was.
+    ///
+    /// If the table cannot be read, it has none, and counts as not installed until the next [`Self::sync`].
+    pub fn unanswered(&mut self) -> Vec<(SocketAddr, Duration)> {
+        let Some(socket) = &mut self.socket else { return Vec::new() };
+        let Ok(elements) = socket.dump_expiring(self.family, OUTLIER_TABLE, "unanswered") else {
+            // A firewall has probably flushed the ruleset. If the cause persists, the next installation reports it.
+            self.socket = None;
+            return Vec::new();
+        };
+        let mut unanswered = Vec::new();
+        for (key, remaining_lifetime) in elements {
+            let silence = Self::UNANSWERED_TIMEOUT.saturating_sub(remaining_lifetime);
+            unanswered.extend(parse_key(&key).map(|endpoint| (endpoint, silence)));
+        }
+        unanswered
+    }
+}
+
+fn plan(family: Family, is_ipvs: bool) -> Table {
+    let address_type = if family == Family::V4 { "ipv4_addr" } else { "ipv6_addr" };
+    let set = |name: &str, size: u32, timeout: Duration| {
+        let milliseconds = timeout.as_millis();
+        let key = format!("type {address_type} . inet_service;");
+        Set::dynamic(name, &format!("{key} size {size}; flags dynamic,timeout; timeout {milliseconds}ms;"))
+    };
+    let sets = vec![
+        set("unanswered", MAX_UNANSWERED, HandshakeTable::UNANSWERED_TIMEOUT),
+        set("answered", MAX_ANSWERED, ANSWERED_TIMEOUT),
+    ];
+
+    // Conntrack knows the endpoint in both directions, whether or not the packet has been translated yet.
+    let endpoint = format!("ct reply {} saddr . ct reply proto-src", family_name(family));
+    let record_handshake = vec![
+        format!("meta l4proto tcp ct direction original {endpoint} != @answered add @unanswered {{ {endpoint} }}"),
+        format!("meta l4proto tcp ct direction reply delete @unanswered {{ {endpoint} }}"),
+        format!("meta l4proto tcp ct direction reply update @answered {{ {endpoint} }}"),
+    ];
+    let mut chains = vec![TableChain::regular("handshake", record_handshake)];
+
+    // Every packet passes this rule, so the cheapest test comes first. A connection is assured after its handshake.
+    let select =
+        format!("ct status & assured != assured tcp flags & syn == syn {} jump handshake", match_service_flow());
+    let hooks = if is_ipvs { ["input", "postrouting"] } else { ["prerouting", "output"] };
+    let priority = if is_ipvs { AFTER_IPVS } else { AFTER_DESTINATION_NAT };
+    for hook in hooks {
+        chains.push(TableChain::base(hook, &format!("filter hook {hook}"), priority, vec![select.clone()]));
+    }
+    Table { sets, chains }
+}
+
+/// Parses an address that is followed by a port, padded to four bytes.
+fn parse_key(key: &[u8]) -> Option<SocketAddr> {
+    let (address, port) = key.split_last_chunk::<4>()?;
+    Some(SocketAddr::new(parse_address(address)?, u16::from_be_bytes([port[0], port[1]])))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn parses_only_keys_of_either_family() {
+        assert_eq!(parse_key(&[10, 0, 0, 1, 0x1f, 0x90, 0, 0]), "10.0.0.1:8080".parse().ok());
+        for length in 0..40 {
+            assert_eq!(parse_key(&vec![1; length]).is_some(), length == 8 || length == 20, "{length}");
+        }
+    }
+}

@@ -1,0 +1,230 @@
+//! Brings this host in line with the pod network's plan. Everything here blocks, and acts in the calling thread's
+//! network namespace.
+
+use super::bridges::{self, Bridge};
+use super::plan::{Intent, Plan, Tunnel};
+use super::routing::Routing;
+use super::{EngineSettings, Options, host_problems, rules, wireguard};
+use crate::disk_worker::{DISK_WAIT, DiskWorker};
+use crate::host::conditions::{affecting, failing};
+use crate::kernel::KernelError;
+use crate::kernel::catalog::PODS_TABLE;
+use crate::kernel::keeper::{TableFamily, TableKeeper};
+use crate::kernel::network::Network;
+use crate::last_error::LastError;
+use fairlead_proto::model::pod_network::CONDITION;
+use fairlead_proto::v1::HostCondition;
+use ipnet::IpNet;
+use std::io;
+use x25519_dalek::StaticSecret;
+
+pub(super) struct Installer {
+    options: Options,
+    disk: DiskWorker,
+    /// The WireGuard key, once it has been needed.
+    key: Option<StaticSecret>,
+    /// The `inet` table, which guards the pods.
+    table: TableKeeper,
+    bridge_table: TableKeeper,
+    settings_file: SettingsFile,
+    /// The index of the bridge whose MAC address has been fixed.
+    pinned_bridge: Option<u32>,
+    /// Whether the routes, the tunnel and the bridge's table are known to be gone.
+    is_clean: bool,
+    save_error: LastError,
+    bridge_error: LastError,
+    pin_error: LastError,
+}
+
+/// What is known about the file for `fairlead network create`.
+#[derive(PartialEq)]
+enum SettingsFile {
+    Unknown,
+    Absent,
+    Saved(EngineSettings),
+}
+
+/// The step of an installation that failed.
+enum Failure {
+    Rules(KernelError),
+    Tunnel(io::Error),
+    Key(io::Error),
+    Route(String),
+}
+
+impl Installer {
+    pub fn new(options: Options) -> Self {
+        Self {
+            disk: DiskWorker::new("accessing the pod network's files in the state directory".into(), DISK_WAIT),
+            key: None,
+            table: TableKeeper::new(&options.inventory, TableFamily::Inet, PODS_TABLE),
+            bridge_table: TableKeeper::new(&options.inventory, TableFamily::Bridge, PODS_TABLE),
+            settings_file: SettingsFile::Unknown,
+            pinned_bridge: None,
+            is_clean: false,
+            save_error: LastError::default(),
+            bridge_error: LastError::default(),
+            pin_error: LastError::default(),
+            options,
+        }
+    }
+
+    /// Applies the intent. Returns the condition if something is wrong.
+    pub fn sync(&mut self, intent: &Intent, network: &Network) -> Option<HostCondition> {
+        match intent {
+            Intent::Unknown => None,
+            Intent::On(plan) => match self.install(plan, network) {
+                Ok(bridge) => host_problems::find(plan, network, bridge.as_ref()),
+                Err(failure) => Some(failure.condition(plan.tunnel)),
+            },
+            Intent::Off => {
+                self.remove(network, &[]);
+                None
+            }
+            Intent::Excluded { reason, encrypted } => {
+                self.remove(network, encrypted);
+                let message = format!("this node is not part of the pod network and cannot reach its pods: {reason}");
+                let condition = failing(CONDITION, "NoRange", &message, "see `fairlead network status`");
+                // On a host without containers in the network, that is only a warning.
+                Some(if bridges::has_engine_network(network) { condition } else { affecting(condition, []) })
+            }
+        }
+    }
+
+    /// Returns whether another program has changed the table that guards the pods.
+    pub fn has_guard_drifted(&mut self) -> bool {
+        self.table.has_drifted()
+    }
+
+    /// Returns the public WireGuard key; empty if none has been needed yet.
+    pub fn public_key(&self) -> Vec<u8> {
+        self.key.as_ref().map(|key| wireguard::public_key(key).to_vec()).unwrap_or_default()
+    }
+
+    fn remove(&mut self, network: &Network, encrypted: &[IpNet]) {
+        self.save(None);
+        if let Err(error) = self.remove_from_kernel(network, encrypted) {
+            tracing::warn!(%error, "cannot remove the pod network");
+        }
+    }
+
+    /// The guard goes last, and only as far as nothing needs it.
+    fn remove_from_kernel(&mut self, network: &Network, encrypted: &[IpNet]) -> Result<(), KernelError> {
+        if !self.is_clean {
+            remove_routes()?;
+            self.bridge_table.sync(None)?;
+            self.is_clean = true;
+        }
+        let remaining = rules::remaining_table(bridges::has_engine_network(network), encrypted);
+        self.table.sync(remaining.as_ref())
+    }
+
+    /// Installs the plan, and returns the pods' bridge if there is one.
+    fn install(&mut self, plan: &Plan, network: &Network) -> Result<Option<Bridge>, Failure> {
+        self.is_clean = false;
+        // The rules come first, so that no route exists without its guard.
+        let other_bridges = bridges::other_engine_bridges(plan, network);
+        let table = rules::table(plan, self.options.masquerade_all, &other_bridges);
+        self.table.sync(Some(&table)).map_err(Failure::Rules)?;
+
+        let mut routing = Routing::open().map_err(Failure::Tunnel)?;
+        let tunnel = routing.sync_tunnel(plan).map_err(Failure::Tunnel)?;
+        if plan.tunnel == Tunnel::WireGuard {
+            let key = self.key().map_err(Failure::Key)?;
+            wireguard::sync(tunnel, key, &plan.wireguard_peers).map_err(Failure::Tunnel)?;
+        }
+        // A route that the kernel rejects affects only one other node, so the rest is still set up.
+        let routed = routing.sync_routes(plan, tunnel);
+
+        let bridge = self.prepare_bridge(plan, network, &mut routing);
+        let bridge_table = bridge.as_ref().map(|bridge| rules::bridge_table(plan, bridge));
+        self.bridge_table.sync(bridge_table.as_ref()).map_err(Failure::Rules)?;
+
+        self.save(Some(EngineSettings {
+            cluster_cidrs: plan.cluster_cidrs.clone(),
+            cidrs: plan.cidrs.clone(),
+            mtu: plan.container_mtu(),
+        }));
+        routed.map_err(|error| Failure::Route(error.to_string()))?;
+        Ok(bridge)
+    }
+
+    /// Returns the pods' bridge, after fixing its MAC address.
+    fn prepare_bridge(&mut self, plan: &Plan, network: &Network, routing: &mut Routing) -> Option<Bridge> {
+        let found = bridges::find_pod_bridge(plan, network, routing);
+        if let Some(error) = self.bridge_error.update(&found) {
+            tracing::warn!(error, "cannot read the bridge of the pod network");
+        }
+        let bridge = found.ok()??;
+        // podman's bridge takes its address from its ports. A change would outdate the rule and the containers' caches.
+        if self.pinned_bridge != Some(bridge.index) {
+            let pinned = routing.set_mac(bridge.index, bridge.mac);
+            if let Some(error) = self.pin_error.update(&pinned) {
+                tracing::warn!(error, bridge = bridge.name, "cannot fix the MAC address of the pod network's bridge");
+            }
+            self.pinned_bridge = if pinned.is_ok() { Some(bridge.index) } else { None };
+        }
+        Some(bridge)
+    }
+
+    fn key(&mut self) -> io::Result<&StaticSecret> {
+        let key = match self.key.take() {
+            Some(key) => key,
+            None => {
+                let directory = self.options.state_dir.clone();
+                self.on_disk(move || wireguard::load_or_create_key(&directory))?
+            }
+        };
+        Ok(self.key.insert(key))
+    }
+
+    /// Writes or removes the settings file, unless it is known to be right. After a failure, the next sync tries again.
+    fn save(&mut self, settings: Option<EngineSettings>) {
+        let wanted = settings.clone().map_or(SettingsFile::Absent, SettingsFile::Saved);
+        if self.settings_file == wanted {
+            return;
+        }
+        let directory = self.options.state_dir.clone();
+        let saved = self.on_disk(move || EngineSettings::save(settings.as_ref(), &directory));
+        if let Some(error) = self.save_error.update(&saved) {
+            tracing::warn!(error, "cannot save the settings for `fairlead network create`");
+        }
+        self.settings_file = if saved.is_ok() { wanted } else { SettingsFile::Unknown };
+    }
+
+    /// Runs a file operation, and gives up waiting if the disk hangs.
+    fn on_disk<T: Send + 'static>(&mut self, work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+        self.disk.run(work).ok_or(io::ErrorKind::TimedOut)?
+    }
+}
+
+impl Failure {
+    fn condition(&self, tunnel: Tunnel) -> HostCondition {
+        match self {
+            Self::Rules(error) => {
+                let message = format!("the pod network's rules cannot be installed: {error}");
+                failing(CONDITION, "NoRules", &message, "install nftables")
+            }
+            Self::Tunnel(error) => {
+                let message = format!("the device {} cannot be set up: {error}", tunnel.device());
+                let module = if tunnel == Tunnel::WireGuard { "wireguard" } else { "vxlan" };
+                let fix = format!("modprobe {module}, and stop any other program that uses UDP port {}", tunnel.port());
+                failing(CONDITION, "NoTunnel", &message, &fix)
+            }
+            Self::Key(error) => {
+                let message = format!("the WireGuard key is not available: {error}");
+                failing(CONDITION, "NoKey", &message, "")
+            }
+            Self::Route(error) => {
+                let message = format!("the kernel rejects the pod network's {error}");
+                failing(CONDITION, "NoRoute", &message, "")
+            }
+        }
+    }
+}
+
+/// Removes the routes and the tunnel.
+pub(crate) fn remove_routes() -> Result<(), KernelError> {
+    let removed = Routing::open().and_then(|mut routing| routing.remove_all());
+    removed.map_err(|source| KernelError::Netlink { what: "removing the pod network".to_owned(), source })
+}
