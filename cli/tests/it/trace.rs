@@ -139,6 +139,39 @@ fn iptables_drift_is_diagnosed() {
     assert_drift_is_diagnosed("iptables", "iptables -t nat -F KUBE-SERVICES").stop();
 }
 
+#[test]
+fn drift_outside_the_data_plane_is_diagnosed_and_repaired() {
+    let dev = Dev::start("nftables");
+    // Outlier ejection installs its table once a Service has two endpoints.
+    let pod = dev.ok(&["get", "pod", "echo", "-o", "jsonpath={.status.podIP}"]);
+    let mut manifests =
+        "{apiVersion: v1, kind: Service, metadata: {name: two}, spec: {ports: [{port: 80}]}}".to_owned();
+    for port in [8080, 8081] {
+        manifests += &format!(
+            "\n---\n{{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, addressType: IPv4, \
+             metadata: {{name: two-{port}, labels: {{kubernetes.io/service-name: two}}}}, \
+             ports: [{{port: {port}}}], endpoints: [{{addresses: [{}]}}]}}",
+            pod.trim()
+        );
+    }
+    let file = dev.dir.path().join("two.yaml");
+    std::fs::write(&file, format!("---\n{manifests}\n")).unwrap();
+    dev.ok(&["apply", "-f", file.to_str().unwrap()]);
+
+    let diff = || dev.fairlead(&["dataplane", "diff", "--node", "dev"]);
+    // The agent repairs the damage within seconds, so repeat it until the command has observed it.
+    eventually("diff names the chain", || {
+        sh(&format!("ip netns exec {} nft flush chain ip fairlead-outlier handshake", dev.netns));
+        let output = diff();
+        let is_named = text(&output.stdout).contains("table ip fairlead-outlier: chain handshake has 0 rule(s)");
+        (is_named && output.status.code() == Some(1)).then_some(())
+    });
+    eventually("the table is repaired", || diff().status.success().then_some(()));
+    let listed = || sh(&format!("ip netns exec {} nft list table ip fairlead-outlier", dev.netns));
+    eventually("the rules are back", || text(&listed().stdout).contains("add @unanswered").then_some(()));
+    dev.stop();
+}
+
 /// Diagnostics work through any server, regardless of which one holds the node's stream.
 #[test]
 fn any_server_can_query_any_node() {
