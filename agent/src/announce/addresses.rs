@@ -5,9 +5,9 @@
 
 use crate::announce::interfaces::Attachment;
 use crate::announce::ownership::{Observation, Outgoing, Ownership, State, Step};
-use crate::announce::packet::Mac;
 use crate::announce::segment::SegmentId;
 use crate::announce::signature::NodeId;
+use crate::packet::Mac;
 use crate::plan::Family;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};

@@ -18,10 +18,10 @@ mod steps;
 mod transitions;
 mod view;
 
-use crate::announce::packet::Mac;
 use crate::announce::role::{Freshness, Role};
 use crate::announce::signature::{Fitness, Signature, Term};
 use crate::announce::takeover::Holder;
+use crate::packet::Mac;
 use crate::plan::Family;
 use back_off::{BackOff, Distrust};
 use states::{Phase, Standby};

@@ -2,9 +2,9 @@
 
 use crate::announce::addresses::Transition;
 use crate::announce::ownership::{Cause, Observation, Ownership, State};
-use crate::announce::packet::Mac;
 use crate::announce::responder::{Observed, Responder};
 use crate::announce::segment::SegmentId;
+use crate::packet::format_mac;
 use crate::plan::Family;
 use crate::server_link::ServerLink;
 use fairlead_proto::v1::agent_message::Kind;
@@ -73,10 +73,6 @@ fn to_report(observed: Observed) -> AddressReport {
         }
     }
     report
-}
-
-fn format_mac(mac: Mac) -> String {
-    mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
 /// Makes the counters appear before their first event.

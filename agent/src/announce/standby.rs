@@ -7,10 +7,10 @@
 
 use crate::announce::addresses::WatchedHolder;
 use crate::announce::interfaces::Interfaces;
-use crate::announce::packet::Mac;
 use crate::announce::segment::{Probe, Segment, SegmentId, Targets, WATCH_INTERVAL};
 use crate::announce::signature::NodeId;
 use crate::announce::takeover::Evidence;
+use crate::packet::Mac;
 use crate::plan::Family;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -4,8 +4,8 @@
 //! no client notices, so it is left to the servers if there are any. So is every holder, for a successor that cannot
 //! serve the address.
 
-use crate::announce::packet::Mac;
 use crate::announce::signature::{Fitness, NodeId, Signature};
+use crate::packet::Mac;
 use std::time::Duration;
 
 /// The first successor starts to take over after this much silence of the holder's host. With the probe that follows,

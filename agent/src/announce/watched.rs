@@ -1,7 +1,7 @@
 //! The addresses that this node would take over, and the channels through which their paths are tested.
 
 use crate::announce::interfaces::Interfaces;
-use crate::announce::packet::Mac;
+use crate::packet::Mac;
 use std::net::IpAddr;
 use std::time::Instant;
 use tokio::sync::{mpsc, watch};

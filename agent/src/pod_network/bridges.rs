@@ -4,6 +4,7 @@ use super::plan::Plan;
 use super::routing::Routing;
 use crate::kernel::linux::RouteSocket;
 use crate::kernel::network::Network;
+use crate::packet::Mac;
 use fairlead_proto::model::pod_network::BRIDGE;
 use ipnet::IpNet;
 use std::io;
@@ -16,7 +17,7 @@ const DOCKER_ID_DIGITS: usize = 12;
 pub(super) struct Bridge {
     pub index: u32,
     pub name: String,
-    pub mac: [u8; 6],
+    pub mac: Mac,
     pub mtu: u32,
     /// Its addresses in the node's ranges.
     pub subnets: Vec<IpNet>,

@@ -3,6 +3,7 @@
 use super::bridges::Bridge;
 use super::plan::{Plan, Tunnel};
 use crate::kernel::keeper::{Set, Table, TableChain};
+use crate::packet::format_mac;
 use crate::plan::Family;
 use crate::plan::host::SERVICE_FLOW_MARK;
 use crate::plan::iptables::rule::MASQUERADE_MARK;
@@ -210,7 +211,7 @@ fn no_clear_text(plan: &Plan) -> Vec<String> {
 /// A reply from a Service's endpoint would otherwise cross the bridge without being translated back, unless
 /// `br_netfilter` is on. The rule names ports by index, so it matches nothing if the bridge is replaced while no agent runs.
 pub(super) fn bridge_table(plan: &Plan, bridge: &Bridge) -> Table {
-    let mac = bridge.mac.map(|byte| format!("{byte:02x}")).join(":");
+    let mac = format_mac(bridge.mac);
     let mut rules = Vec::new();
     for own in &plan.cidrs {
         let ip = keyword(own);

@@ -4,9 +4,9 @@ use super::Ownership;
 use super::back_off::Distrust;
 use super::states::{CONFLICT_DELAY, Conflict, Phase, Purpose, StandbyTimer};
 use super::steps::CONFLICT_PROBE_INTERVAL;
-use crate::announce::packet::Mac;
 use crate::announce::signature::{Fitness, Signature};
 use crate::announce::takeover::{Candidate, Claim, Evidence, Holder, Reason, SLOW_STAGGER, Verdict};
+use crate::packet::Mac;
 use std::time::Duration;
 
 /// Interval between the probes of a foreign machine that keeps answering after [`CONFLICT_DELAY`]. Such a conflict can

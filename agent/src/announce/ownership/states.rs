@@ -1,8 +1,8 @@
 //! The states of an address, each with the data that exists only in it.
 
-use crate::announce::packet::Mac;
 use crate::announce::role::Role;
 use crate::announce::takeover::{Holder, Reason};
+use crate::packet::Mac;
 use std::time::Duration;
 
 /// A foreign machine is reported once it has answered for this long. That outlasts the handover of a node of an earlier

@@ -4,14 +4,12 @@ use crate::host::bridges::HostState;
 use crate::host::forwarding::is_rule_safe_name;
 use crate::host::is_engine_bridge_name;
 use crate::kernel::network::{Interface, Link};
+use crate::packet::Mac;
 use crate::plan::Family;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Kinds of ports that usually lead to one container or virtual machine.
 const GUEST_PORTS: [&str; 2] = ["veth", "tun"];
-
-/// A hardware address.
-pub type Mac = [u8; 6];
 
 /// The settings of `br_netfilter` for all bridges.
 #[derive(Clone, Copy, Debug, Default)]

@@ -14,8 +14,9 @@
 //! destination MAC address has served its purpose, and is cleared to tell prerouting so.
 
 use crate::host::bridges::Frontend;
-use crate::host::bridges::select::{Bridge, Mac};
+use crate::host::bridges::select::Bridge;
 use crate::kernel::keeper::{Set, Table, TableChain, match_family, match_service_flow};
+use crate::packet::{Mac, format_mac};
 use crate::plan::Family;
 use crate::plan::nftables::set::family_name;
 use std::collections::BTreeSet;
@@ -58,7 +59,7 @@ pub fn plan(
             format!("{} . {} . {}", address.ip(), protocol.name(), address.port())
         })
     };
-    let macs = own_macs.iter().chain([&BYPASSED]).map(|mac| render_mac(*mac));
+    let macs = own_macs.iter().chain([&BYPASSED]).map(|mac| format_mac(*mac));
     let sets = vec![
         Set::new("own-macs", "type ether_addr;", macs),
         Set::new("addresses-ip", "type ipv4_addr;", addresses(Family::V4)),
@@ -74,7 +75,7 @@ fn rerouting_chains(bridges: &[Bridge]) -> Vec<TableChain> {
     let mut dispatch = Vec::new();
     for bridge in bridges.iter().filter(|bridge| !bridge.rerouted.is_empty()) {
         let flow = match_service_flow();
-        let mac = render_mac(bridge.mac);
+        let mac = format_mac(bridge.mac);
         // By index, because older kernels drop the ingress chain with its device, and another may take the name.
         let to_host = format!("{flow} iif {} ether daddr {mac}", bridge.index);
         dispatch.extend(
@@ -104,7 +105,7 @@ fn rerouting_chains(bridges: &[Bridge]) -> Vec<TableChain> {
         "icmpv6 type >= 128 accept".to_owned(),
         // A frame with a VLAN ID goes on to another interface.
         "@ll,96,16 { 0x8100, 0x88a8 } @ll,112,16 & 0xfff != 0 accept".to_owned(),
-        format!("ether daddr set {}", render_mac(BYPASSED)),
+        format!("ether daddr set {}", format_mac(BYPASSED)),
     ];
     chains.extend([
         TableChain::regular("untranslate", untranslate),
@@ -156,10 +157,6 @@ fn guard_chain(bridges: &[Bridge]) -> Option<TableChain> {
     let allowed = ["ct state established,related accept".to_owned(), format!("{} accept", match_service_flow())];
     let is_needed = bridges.iter().any(|bridge| !bridge.guarded.is_empty());
     is_needed.then(|| TableChain::base("forward", "filter hook forward", 0, allowed.into_iter().chain(drops).collect()))
-}
-
-fn render_mac(mac: Mac) -> String {
-    mac.map(|byte| format!("{byte:02x}")).join(":")
 }
 
 #[cfg(test)]

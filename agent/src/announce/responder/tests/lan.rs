@@ -2,11 +2,12 @@
 
 use crate::announce::interfaces::{Interfaces, Link};
 use crate::announce::ownership::{Observation, Ownership};
-use crate::announce::packet::{self, Mac};
+use crate::announce::packet;
 use crate::announce::responder::{Observed, Responder};
 use crate::announce::role::Freshness;
 use crate::announce::signature::{Fitness, NodeId};
 use crate::announce::standby::{self, Hosts};
+use crate::packet::Mac;
 use fairlead_proto::v1::AddressAssignment;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};

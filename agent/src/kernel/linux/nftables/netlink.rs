@@ -10,6 +10,7 @@ use crate::kernel::linux::wire::{
     ACK, CREATE, DUMP, ERROR, REQUEST, attributes, check_status, find_attribute, frames, parse_string, parse_u32,
     put_attribute, put_nested, put_string, send,
 };
+use crate::packet::bpf::{Builder, Verdict};
 use crate::plan::Family;
 use crate::plan::host::OUTLIER_TABLE;
 use crate::plan::nftables::structure::TABLE;
@@ -17,7 +18,7 @@ use netlink_sys::{Socket, SocketAddr, protocols::NETLINK_NETFILTER};
 use nix::errno::Errno;
 use nix::sys::socket::{MsgFlags, setsockopt, sockopt};
 use nix::sys::time::{TimeVal, TimeValLike as _};
-use socket2::{SockFilter, SockRef};
+use socket2::SockRef;
 use std::io;
 use std::time::Duration;
 
@@ -283,14 +284,10 @@ impl Watch {
     /// # Errors
     /// The filter cannot be attached.
     pub fn ignore_port(&self, port: u32) -> io::Result<()> {
-        // Classic BPF loads the header's port ID, at offset 12, as big-endian.
+        const PORT_OFFSET: usize = 12;
+        // A filter loads fields as big-endian, but netlink headers are in the host's byte order.
         let port = u32::from_be_bytes(port.to_ne_bytes());
-        let filter = [
-            SockFilter::new(0x20, 0, 0, 12),       // load the port ID
-            SockFilter::new(0x15, 0, 1, port),     // if it equals `port`,
-            SockFilter::new(0x06, 0, 0, 0),        // drop the message;
-            SockFilter::new(0x06, 0, 0, u32::MAX), // otherwise deliver it whole
-        ];
+        let filter = Builder::new().load_u32(PORT_OFFSET).if_equal(port, Verdict::Drop).otherwise(Verdict::Deliver);
         SockRef::from(&self.0).attach_filter(&filter)
     }
 
