@@ -17,6 +17,8 @@ pub mod diagnostics;
 mod disk_worker;
 mod dns;
 mod error;
+#[path = "../../proto/failover_timers.rs"]
+mod failover_timers;
 pub mod health;
 pub mod host;
 pub mod host_monitor;

@@ -4,6 +4,7 @@
 //!
 //! Invariant: no call blocks on the network without a time limit, and nothing queues up without a stream.
 
+use crate::failover_timers::agent_stream::{CONFIRM_TIMEOUT, LEAVE_TIMEOUT};
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::agent_message::Kind;
 use fairlead_proto::v1::{ConfirmView, HostSuspicion, Leave};
@@ -19,10 +20,6 @@ const QUEUE_CAPACITY: usize = 32;
 pub(crate) const MAX_SUSPICIONS: usize = 64;
 /// A suspicion that has waited this long for a stream is dropped.
 const SUSPICION_LIFETIME: Duration = Duration::from_secs(3);
-/// Time limit of [`ServerLink::confirm_view`].
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time limit of [`ServerLink::leave`].
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A handle to the sync stream. Clones share it. A new one is not connected.
 #[derive(Clone, Default)]

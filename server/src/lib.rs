@@ -11,6 +11,8 @@ pub mod config;
 pub mod controller;
 pub mod dns;
 mod error;
+#[path = "../../proto/failover_timers.rs"]
+mod failover_timers;
 pub mod http;
 pub mod kube;
 pub mod maintenance;

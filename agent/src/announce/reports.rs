@@ -4,6 +4,7 @@ use crate::announce::addresses::Transition;
 use crate::announce::ownership::{Cause, Observation, Ownership, State};
 use crate::announce::responder::{Observed, Responder};
 use crate::announce::segment::SegmentId;
+use crate::failover_timers::ownership::REPEAT_REPORT_INTERVAL;
 use crate::packet::format_mac;
 use crate::plan::Family;
 use crate::server_link::ServerLink;
@@ -14,8 +15,6 @@ use std::time::Duration;
 
 /// Minimum time between two messages, so that addresses that move together are reported together.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval at which a message is repeated until the view reflects it. Nothing else acknowledges it.
-const REPEAT_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of addresses in a message. The rest follow once the view reflects those.
 const MAX_ADDRESSES: usize = 256;
 /// Every result of [`state_label`].

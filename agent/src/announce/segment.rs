@@ -4,29 +4,19 @@
 //! node, or a client that has asked for an address. Neighbors get echo requests, and ARP or NDP only while those go
 //! unanswered, because switches limit the rate of ARP. Their kernels reply, so a stalled agent does not look dead.
 
+use crate::failover_timers::neighbors::{
+    GATEWAY_SETTLING, LOST_AFTER, OVERDUE_INTERVAL, SLOW_INTERVAL, URGENT_PERIOD, WATCH_INTERVAL,
+};
 use crate::plan::Family;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Interval between probes to the holder of an address for which this node is the first successor. It is also how long
-/// a reply may take before it is overdue, and the beat on which the agent's other loops wake.
-pub const WATCH_INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between probes to a holder whose reply is overdue, so that packet loss has to hit several in a row.
-const OVERDUE_INTERVAL: Duration = Duration::from_millis(50);
-/// Interval between probes that no takeover waits for: to a witness, and to a neighbor that has long been silent.
-const SLOW_INTERVAL: Duration = Duration::from_millis(500);
-/// A silent neighbor is probed at a higher rate for this long, within which every successor has had its turn.
-const URGENT_PERIOD: Duration = Duration::from_secs(2);
-/// After this much silence, it is also the interval between ARP requests or neighbor solicitations. A takeover is under
-/// way by then, and its announcements need most of what the switch lets through.
+/// Once a neighbor has been silent for this long, ARP requests or neighbor solicitations to it are this far apart. A
+/// takeover has begun by then, and its announcements need most of what the switch lets through.
 const RESOLVE_PAUSE: Duration = Duration::from_millis(300);
 /// A probe may be sent this much early, so that all share one timer.
 const TOLERANCE: Duration = Duration::from_millis(10);
-/// The gateway, or every witness, is lost after this much silence. That moves addresses, so it spans many probes.
-const LOST_AFTER: Duration = Duration::from_millis(1_200);
-/// A gateway that has returned proves nothing for this long, because the holder may not have noticed yet.
-const GATEWAY_SETTLING: Duration = Duration::from_secs(2);
 /// Any response shows for this long that the link works: until a witness's next probe, and a retry, are overdue.
 const CONNECTED_FOR: Duration = SLOW_INTERVAL.saturating_add(WATCH_INTERVAL.saturating_mul(2));
 /// A response of the gateway shows for this long that it is reached: until its next probe is overdue.

@@ -7,9 +7,10 @@
 
 use crate::announce::addresses::WatchedHolder;
 use crate::announce::interfaces::Interfaces;
-use crate::announce::segment::{Probe, Segment, SegmentId, Targets, WATCH_INTERVAL};
+use crate::announce::segment::{Probe, Segment, SegmentId, Targets};
 use crate::announce::signature::NodeId;
 use crate::announce::takeover::Evidence;
+use crate::failover_timers::neighbors::WATCH_INTERVAL;
 use crate::packet::Mac;
 use crate::plan::Family;
 use std::collections::{BTreeMap, BTreeSet};

@@ -5,30 +5,15 @@
 //! serve the address.
 
 use crate::announce::signature::{Fitness, NodeId, Signature};
+use crate::failover_timers::takeover::{
+    AGENT_SILENCE, HOST_SILENCE, OWNER_PATIENCE, SERVER_PATIENCE, SLOW_STAGGER, STAGGER, UNHEARD_SILENCE,
+};
 use crate::packet::Mac;
 use std::time::Duration;
 
-/// The first successor starts to take over after this much silence of the holder's host. With the probe that follows,
-/// a round trip may suddenly grow by 290 ms.
-const HOST_SILENCE: Duration = Duration::from_millis(240);
-/// Each further successor waits this much longer, in which the one before it probes and announces.
-const STAGGER: Duration = Duration::from_millis(250);
-/// The same for evidence that is gathered less often, so that the successors do not get it at the same time.
-pub const SLOW_STAGGER: Duration = STAGGER.saturating_mul(2);
 /// A node that cannot serve the address waits this many ranks longer, which puts it after the owner and all three
 /// successors.
 const UNFIT_RANKS: u32 = 4;
-/// Patience with a holder whose host responds. It outlasts a restart of the agent, and the 10 s after which the leader
-/// moves the address itself.
-const AGENT_SILENCE: Duration = Duration::from_secs(12);
-/// The same for the owner, while another node holds its address. It is shorter because the leader watches only the
-/// owner, and will not step in.
-const OWNER_PATIENCE: Duration = Duration::from_secs(2);
-/// Patience with a holder whose host has never responded. Nothing suggests that only its agent is away.
-const UNHEARD_SILENCE: Duration = Duration::from_secs(1);
-/// How long servers get to confirm the view, before a holder that is left to them is presumed dead. It leaves time for
-/// one request to time out.
-const SERVER_PATIENCE: Duration = Duration::from_secs(3);
 
 /// Why a node takes an address from its holder.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -7,15 +7,13 @@
 //! firewall, so it is suspected only if its endpoints ignore connections too.
 
 use super::ring::Echo;
+use crate::failover_timers::host_monitor::{
+    ELECTION_PERIOD, INTERVAL, LATE_REPORT_INTERVAL, OVERDUE_INTERVAL, PATIENCE, REPORT_PERIOD,
+};
 use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// Interval between probes to a watched host. Replies are read once per tick, so it is also the shortest round-trip
-/// time that is reported.
-pub(super) const INTERVAL: Duration = Duration::from_millis(100);
-/// Interval between probes while a reply is overdue, so that packet loss has to hit four in a row.
-const OVERDUE_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval between probes to a host that answers only connections.
 const BLOCKED_INTERVAL: Duration = Duration::from_millis(300);
 /// Interval between probes to a host that has never responded, or not for [`REPORT_PERIOD`].
@@ -28,20 +26,12 @@ const NEAR: usize = 8;
 const SURVEY_INTERVAL: Duration = Duration::from_secs(120);
 /// Number of such probes in a row that must go unanswered before that is no longer assumed.
 const SURVEY_ATTEMPTS: usize = 3;
-/// How long a reply may be overdue, beyond the round-trip time, before the host counts as silent.
-const PATIENCE: Duration = Duration::from_millis(150);
 /// The longest round-trip time that is allowed for. It stands in for one that is not known.
 const MAX_RTT: Duration = Duration::from_secs(1);
 /// Maximum number of unanswered probes that are remembered per host. They must cover the longest timeout.
 const MAX_IN_FLIGHT: usize = 64;
-/// How long a suspicion is repeated, because it is lost while the servers have no leader.
-pub(super) const REPORT_PERIOD: Duration = Duration::from_secs(15);
-/// The duration of a leader election. The silent host may have run the leader.
-const ELECTION_PERIOD: Duration = Duration::from_secs(4);
 /// Interval between repetitions during [`ELECTION_PERIOD`], so that a new leader soon hears of the suspicion.
 const ELECTION_REPORT_INTERVAL: Duration = Duration::from_millis(200);
-/// Interval between later repetitions.
-const LATE_REPORT_INTERVAL: Duration = Duration::from_secs(1);
 /// A silence that ends within this time was a false alarm.
 const BRIEF_SILENCE: Duration = Duration::from_millis(1_500);
 /// After this many false alarms, each within [`FALSE_ALARM_MEMORY`] of the last, brief silences are tolerated. A

@@ -7,7 +7,8 @@
 //! Invariant: the clock advances only by the delays that [`Ring::tick`] asks for. However long the agent is stalled, a
 //! host is suspected only after several probes to it have gone unanswered.
 
-use super::host::{Connection, DueReport, Host, INTERVAL, RETRY_INTERVAL};
+use super::host::{Connection, DueReport, Host, RETRY_INTERVAL};
+use crate::failover_timers::host_monitor::{INTERVAL, REPORT_SPACING};
 use fairlead_proto::v1::NodeItem;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -22,8 +23,6 @@ const MAX_SUCCESSORS: usize = crate::server_link::MAX_SUSPICIONS;
 const LOOKAHEAD: usize = 6;
 /// Maximum number of hosts that are being connected to.
 const MAX_CONNECTIONS: usize = 16;
-/// Average time between two repeated suspicions. A server drops those that come more often than every 40 ms.
-const REPORT_SPACING: Duration = Duration::from_millis(50);
 
 /// An echo request, or the reply to it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -252,8 +251,8 @@ impl WatchedRange {
 
 #[cfg(test)]
 mod tests {
-    use super::super::host::REPORT_PERIOD;
     use super::*;
+    use crate::failover_timers::host_monitor::REPORT_PERIOD;
     use rand::{Rng as _, SeedableRng as _};
 
     const LAN: Option<Duration> = Some(Duration::from_micros(300));

@@ -9,6 +9,7 @@
 //!
 //! If the suspect accepts an attempt, the caller drops the confirmation, whatever its stage.
 
+use crate::failover_timers::ejection::{MIN_RESPONSE_TIME, STAGGER};
 use crate::outlier::attempts::{ATTEMPT_TIMEOUT, AttemptId, Attempts};
 use crate::outlier::detector::{Detector, Reason};
 use crate::outlier::index::Group;
@@ -17,12 +18,8 @@ use std::time::{Duration, Instant};
 
 /// Number of attempts to a silent suspect before the witness, and after it.
 const ATTEMPTS: u32 = 2;
-/// Delay from one attempt to the next.
-pub(super) const STAGGER: Duration = Duration::from_millis(75);
 /// Attempts that are older than this when the witness accepts are made again, since a fault may just have ended.
 const MAX_ATTEMPT_AGE: Duration = Duration::from_millis(500);
-/// The last attempt gets twice the round-trip time, and at least this long.
-const MIN_RESPONSE_TIME: Duration = Duration::from_millis(225);
 /// A last wait for responses that arrived while this thread was not running.
 const FINAL_WAIT: Duration = Duration::from_millis(5);
 /// A confirmation without a witness ends after this long.

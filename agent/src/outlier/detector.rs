@@ -3,14 +3,11 @@
 //! An endpoint that leaves a client's SYN unanswered is a *suspect*. Its *confirmation* ends in a false alarm or in a
 //! [`Failure`]. A failing endpoint gets *readmission probes* after a *hold time*, until it accepts one.
 
+use crate::failover_timers::ejection::{MAX_SUSPICION_DELAY, MIN_SUSPICION_DELAY};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// An endpoint is suspected once a SYN has been unanswered for twice its round-trip time, and at least this long.
-pub(super) const MIN_SUSPICION_DELAY: Duration = Duration::from_millis(100);
-/// However slow an endpoint has been, it is suspected after this long, while the kernel still remembers the SYN.
-const MAX_SUSPICION_DELAY: Duration = Duration::from_secs(2);
 /// Pause after a suspicion that was not confirmed. It doubles with each further one.
 const FIRST_FALSE_ALARM_PAUSE: Duration = Duration::from_millis(250);
 /// The longest such pause, and so the most that false alarms delay the suspicion of a real failure.

@@ -7,6 +7,7 @@
 //!
 //! Invariant: the table changes no packet and no verdict.
 
+use crate::failover_timers::ejection::UNANSWERED_TIMEOUT;
 use crate::kernel::KernelError;
 use crate::kernel::keeper::{Inventory, Set, Table, TableChain, TableKeeper, match_service_flow};
 use crate::kernel::linux::NftSocket;
@@ -37,9 +38,6 @@ pub(super) struct HandshakeTable {
 }
 
 impl HandshakeTable {
-    /// How long an endpoint stays in `unanswered` if it never answers.
-    pub const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(3);
-
     pub fn new(inventory: &Inventory, family: Family, is_ipvs: bool) -> Self {
         let keeper = TableKeeper::new(inventory, family.into(), OUTLIER_TABLE);
         Self { family, content: plan(family, is_ipvs), keeper, socket: None }
@@ -70,7 +68,7 @@ impl HandshakeTable {
         };
         let mut unanswered = Vec::new();
         for (key, remaining_lifetime) in elements {
-            let silence = Self::UNANSWERED_TIMEOUT.saturating_sub(remaining_lifetime);
+            let silence = UNANSWERED_TIMEOUT.saturating_sub(remaining_lifetime);
             unanswered.extend(parse_key(&key).map(|endpoint| (endpoint, silence)));
         }
         unanswered
@@ -84,10 +82,8 @@ fn plan(family: Family, is_ipvs: bool) -> Table {
         let key = format!("type {address_type} . inet_service;");
         Set::dynamic(name, &format!("{key} size {size}; flags dynamic,timeout; timeout {milliseconds}ms;"))
     };
-    let sets = vec![
-        set("unanswered", MAX_UNANSWERED, HandshakeTable::UNANSWERED_TIMEOUT),
-        set("answered", MAX_ANSWERED, ANSWERED_TIMEOUT),
-    ];
+    let sets =
+        vec![set("unanswered", MAX_UNANSWERED, UNANSWERED_TIMEOUT), set("answered", MAX_ANSWERED, ANSWERED_TIMEOUT)];
 
     // Conntrack knows the endpoint in both directions, whether or not the packet has been translated yet.
     let endpoint = format!("ct reply {} saddr . ct reply proto-src", family_name(family));

@@ -5,10 +5,12 @@
 //! - No attempt that started before a stall is used after it.
 //! - Each purpose of an attempt has a rate limit of its own, so that none starves another.
 
+use crate::failover_timers::ejection::MIN_SUSPICION_DELAY;
+use crate::failover_timers::ejection::UNANSWERED_TIMEOUT;
+use crate::failover_timers::ejection::{MAX_LATENESS, STEP_INTERVAL};
 use crate::outlier::attempts::{Attempt, AttemptId, Attempts};
 use crate::outlier::confirmation::{Confirmation, Verdict};
-use crate::outlier::detector::{Detector, MIN_SUSPICION_DELAY, Outcome, Reason};
-use crate::outlier::handshakes::HandshakeTable;
+use crate::outlier::detector::{Detector, Outcome, Reason};
 use crate::outlier::index::{EndpointIndex, Group};
 use crate::outlier::rate::RateLimit;
 use crate::outlier::search::{Endpoints, Searches};
@@ -16,10 +18,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// Longest time between two steps. Each reads the kernel's unanswered SYNs, so a suspicion is at most this late.
-pub(super) const STEP_INTERVAL: Duration = Duration::from_millis(100);
-/// A step that is later than this follows a stall.
-const MAX_LATENESS: Duration = Duration::from_millis(500);
 /// Maximum number of an endpoint's groups in which a witness is sought.
 const MAX_GROUPS: usize = 8;
 
@@ -234,7 +232,7 @@ impl Prober {
             {
                 // Unless the kernel's record has expired, the suspect has answered a client. It is then overloaded, or
                 // drops only the probes.
-                let may_have_expired = now + STEP_INTERVAL >= since + HandshakeTable::UNANSWERED_TIMEOUT;
+                let may_have_expired = now + STEP_INTERVAL >= since + UNANSWERED_TIMEOUT;
                 if !may_have_expired {
                     self.detector.record_false_alarm(suspect, since, now);
                 }

@@ -6,8 +6,8 @@
 //! A search tries batches of endpoints. The first has the likely witnesses. The others go through the group in turn,
 //! quickly on the first pass and slowly afterwards.
 
+use crate::failover_timers::ejection::STAGGER;
 use crate::outlier::attempts::Attempts;
-use crate::outlier::confirmation::STAGGER;
 use crate::outlier::detector::{Detector, outage_probe_interval};
 use crate::outlier::index::{EndpointIndex, Group};
 use crate::outlier::rate::RateLimit;

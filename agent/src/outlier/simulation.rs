@@ -3,10 +3,10 @@
 //!
 //! Times are milliseconds since the start of a run.
 
+use crate::failover_timers::ejection::UNANSWERED_TIMEOUT;
 use crate::outlier::active::ActiveChecks;
 use crate::outlier::attempts::AttemptId;
 use crate::outlier::detector::{Outcome, Reason};
-use crate::outlier::handshakes::HandshakeTable;
 use crate::outlier::prober::{FailedEndpoint, Observations, Response};
 use crate::outlier::state::State;
 use crate::plan::ejection::eject;
@@ -255,7 +255,7 @@ impl<'a> Node<'a> {
     /// Does what the clients and the handshake table do.
     fn send_traffic(&mut self, now: u64) {
         let instant = self.instant(now);
-        self.unanswered.retain(|_, since| instant < *since + HandshakeTable::UNANSWERED_TIMEOUT);
+        self.unanswered.retain(|_, since| instant < *since + UNANSWERED_TIMEOUT);
         for address in self.chosen.iter().flat_map(BTreeMap::keys) {
             if self.scenario.fault(*address, now).is_some() {
                 self.unanswered.entry(*address).or_insert(instant);

@@ -3,13 +3,15 @@
 //! There are two kinds of scans. A *rescue* deletes the entries of pending connections to endpoints that have left the
 //! rules. A *survey* finds the endpoints that are in use, for active checks.
 
+use crate::failover_timers::ejection::MIN_SUSPICION_DELAY;
+use crate::failover_timers::ejection::STEP_INTERVAL;
 use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::{ConntrackSocket, in_namespace};
 use crate::kernel::time_budget::TimeBudget;
 use crate::outlier::active::ActiveChecks;
 use crate::outlier::attempts::{Attempt, AttemptId, Attempts};
-use crate::outlier::detector::{MIN_SUSPICION_DELAY, Reason};
-use crate::outlier::prober::{Observations, Response, STEP_INTERVAL, Step};
+use crate::outlier::detector::Reason;
+use crate::outlier::prober::{Observations, Response, Step};
 use crate::outlier::signal::Signal;
 use crate::outlier::state::State;
 use crate::outlier::{Context, probe};

@@ -3,17 +3,16 @@
 use super::failing::Failing;
 use super::target::{Key, Scope};
 use super::verdict::{Fault, Verdict};
+use crate::failover_timers::path::REPORT_LIFETIME;
 use crate::host::conditions::{self, SERVICE_PATH};
 use fairlead_proto::model::path::normalize_report;
 use fairlead_proto::v1::{HostCondition, HostConditionState, PathKind, PathReport, PathResult};
 use fairlead_proto::view::NamespacedName;
 use std::collections::{BTreeMap, BTreeSet};
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 /// Maximum number of nodes whose reports are kept.
 const MAX_OBSERVERS: usize = 16;
-/// A report counts for this long unless it is repeated. Observers repeat it every 2 s, so one may be lost.
-const REPORT_LIFETIME: Duration = Duration::from_secs(6);
 
 #[derive(Debug, Default)]
 pub(super) struct Condition {

@@ -2,6 +2,7 @@
 
 use super::target::{Key, Scope};
 use super::verdict::{Fault, Finding, Verdict};
+use crate::failover_timers::path::{MAX_UNCONFIRMED, REPEAT_AFTER, RETEST_AFTER};
 use fairlead_proto::v1::{PathOutcome, PathReport, PathResult};
 use std::collections::BTreeMap;
 use std::mem::discriminant;
@@ -11,19 +12,13 @@ use std::time::{Duration, Instant};
 const MAX_PER_SCOPE: usize = 8;
 /// Maximum number of failing paths in all scopes of one kind, such as those of all peers.
 const MAX_PER_KIND: usize = 32;
-/// A failure is tested again after this long. It is a little less than the monitor's round, so every round does so.
-const RETEST_AFTER: Duration = Duration::from_millis(900);
-/// The same for a failure that is not certain yet, and on which a takeover waits. Half as long, because it is urgent.
+/// Replaces [`RETEST_AFTER`] for a failure that is not certain yet, and on which a takeover waits.
 const URGENT_RETEST_AFTER: Duration = Duration::from_millis(450);
-/// A failure is forgotten if no test has confirmed it for this long, which leaves time for several tests.
-const MAX_UNCONFIRMED: Duration = Duration::from_secs(6);
 /// A total failure is checked with a single probe, and with a burst only in one of this many tests.
 const TESTS_PER_BURST: u32 = 8;
 /// A node that is not among the next in name order is left to those before it after this long. Otherwise every node of
 /// the cluster would come to probe one that stays broken.
 const MAX_DISTANT_AGE: Duration = Duration::from_secs(30);
-/// A report is repeated after this long. It is a little less than two of the monitor's rounds, so every second does so.
-const REPEAT_AFTER: Duration = Duration::from_millis(1_900);
 
 #[derive(Debug, Default)]
 pub(super) struct Failing {

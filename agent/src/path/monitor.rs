@@ -15,18 +15,17 @@ use super::target::{Key, PlannedPath, Scope};
 use super::verdict::{Fault, Finding};
 use super::{Context, Request, neighbor};
 use crate::announce::watched::WatchedAddress;
+use crate::failover_timers::path::ROUND;
 use crate::timer::{Timer, next_beat};
 use fairlead_proto::v1::{PathAnswer, PathQuery, PathReport};
 use fairlead_proto::view::NamespacedName;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::rc::Rc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
 
-/// The interval between rounds. Each lane sends one probe per round, so this sets what the probes cost while all pass.
-const ROUND: Duration = Duration::from_secs(1);
 /// Maximum number of tests in flight, without those of queries.
 const MAX_TESTS: usize = 96;
 /// Maximum number of queries in flight.

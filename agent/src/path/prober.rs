@@ -13,6 +13,7 @@ use super::verdict::{self, Failure, Fault, Finding, LARGE_BURST, SMALL_BURST, Ta
 use super::wire::Wire;
 use crate::announce::interfaces::Interfaces;
 use crate::announce::watched::WatchedAddress;
+use crate::failover_timers::path::{FRESH, GRACE};
 use crate::packet::Mac;
 use crate::plan::NodeFacts;
 use crate::reconcile::status::Progress;
@@ -31,11 +32,6 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, watch};
 
-/// A failure is confirmed this long after the first probe was sent. Ejection and other nodes' rules need that long.
-const GRACE: Duration = Duration::from_secs(1);
-/// A confirmation asks again who answers for an address, unless that was done within this time. It is less than
-/// [`GRACE`], so the answer that a sample failed with is not the one that confirms it.
-pub(super) const FRESH: Duration = Duration::from_millis(500);
 /// Maximum number of large bursts in flight. Each holds about a hundred sockets.
 const MAX_LARGE_BURSTS: usize = 4;
 /// The number of controls that the endpoints share in a large burst.

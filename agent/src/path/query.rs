@@ -4,10 +4,11 @@
 
 use super::full_size;
 use super::obstacle::Obstacle;
-use super::prober::{FRESH, Prober};
+use super::prober::Prober;
 use super::selection::Selector;
 use super::target::{Key, Plan, Scope, Target};
 use super::verdict::{Fault, Finding, Verdict};
+use crate::failover_timers::path::FRESH;
 use fairlead_proto::v1::{PathAnswer, PathOutcome, PathQuery, PathResult, UntestedReason};
 use fairlead_proto::view::NamespacedName;
 use futures::FutureExt as _;

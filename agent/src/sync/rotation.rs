@@ -1,12 +1,11 @@
 //! Decides which server to try next, and after what delay.
 
+use crate::failover_timers::agent_stream::{MAX_BACKOFF, MIN_BACKOFF};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Consecutive failed attempts after which the node tries to rejoin, in case its certificate is the cause.
 const FAILURES_BEFORE_REJOIN: u32 = 4;
-/// Initial and maximum delay before the next server is tried.
-const BACKOFF: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(3));
 /// A stream that lasts longer than this resets the backoff.
 pub(super) const STABLE_AFTER: Duration = Duration::from_secs(5);
 /// How long after an [`Outcome::Interrupted`] the backoff does not grow. It covers the election of a new leader.
@@ -36,7 +35,7 @@ pub(super) struct Rotation {
 
 impl Rotation {
     pub(super) fn new(index: usize, now: Instant) -> Self {
-        Self { index, backoff: BACKOFF.0, failures: 0, failover_until: now, avoid_until: now }
+        Self { index, backoff: MIN_BACKOFF, failures: 0, failover_until: now, avoid_until: now }
     }
 
     /// Returns the next server, or `None` if there are none.
@@ -65,8 +64,8 @@ impl Rotation {
         }
         let starts_over = lasted > STABLE_AFTER || now < self.failover_until;
         self.failures = if starts_over || outcome == Outcome::Rejected { 0 } else { self.failures.wrapping_add(1) };
-        let delay = if starts_over { BACKOFF.0 } else { self.backoff };
-        self.backoff = (delay * 2).min(BACKOFF.1);
+        let delay = if starts_over { MIN_BACKOFF } else { self.backoff };
+        self.backoff = (delay * 2).min(MAX_BACKOFF);
         if outcome == Outcome::Interrupted { Duration::ZERO } else { delay }
     }
 
@@ -87,7 +86,7 @@ mod tests {
         let mut fail = || (rotation.on_end(Outcome::Failed, Duration::ZERO, now).as_millis(), rotation.should_rejoin());
         let expected = [(100, false), (200, false), (400, false), (800, true), (1_600, false), (3_000, false)];
         assert_eq!(expected.map(|_| fail()), expected);
-        assert_eq!(rotation.on_end(Outcome::Failed, STABLE_AFTER * 2, now), BACKOFF.0);
+        assert_eq!(rotation.on_end(Outcome::Failed, STABLE_AFTER * 2, now), MIN_BACKOFF);
     }
 
     #[test]
@@ -96,10 +95,10 @@ mod tests {
         let mut rotation = Rotation::new(0, now);
         assert_eq!(rotation.on_end(Outcome::Interrupted, Duration::ZERO, now), Duration::ZERO);
         for _ in 0..10 {
-            assert_eq!(rotation.on_end(Outcome::Failed, Duration::ZERO, now + FAILOVER_PERIOD / 2), BACKOFF.0);
+            assert_eq!(rotation.on_end(Outcome::Failed, Duration::ZERO, now + FAILOVER_PERIOD / 2), MIN_BACKOFF);
             assert!(!rotation.should_rejoin());
         }
-        assert!(rotation.on_end(Outcome::Failed, Duration::ZERO, now + FAILOVER_PERIOD) > BACKOFF.0);
+        assert!(rotation.on_end(Outcome::Failed, Duration::ZERO, now + FAILOVER_PERIOD) > MIN_BACKOFF);
     }
 
     #[test]

@@ -4,6 +4,7 @@ use super::queries::Queries;
 use super::sender::StreamSender;
 use super::server_watch::{Interruption, ServerWatch, next_value};
 use super::{HELLO_TIMEOUT, MAX_PARTS, StreamEnd, SyncClient};
+use crate::failover_timers::agent_stream::{CONNECT_TIMEOUT, OWNER_HEARTBEAT_INTERVAL};
 use crate::host::conditions::is_examined;
 use crate::server_link::LinkStream;
 use fairlead_proto::MAX_MESSAGE_BYTES;
@@ -25,7 +26,6 @@ use tonic::transport::{Channel, Endpoint};
 const OUTBOUND_CAPACITY: usize = 16;
 /// Maximum number of pods in one status report.
 const MAX_PODS_PER_REPORT: usize = 256;
-const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The state of an open stream.
 struct Stream<'a> {
@@ -138,8 +138,9 @@ impl SyncClient {
 
     /// Returns the schedule of heartbeats. The first is due at once.
     fn heartbeats(&self, owns_addresses: bool) -> Interval {
-        let seconds = if owns_addresses { 1 } else { self.greeting.hello.renew_seconds.max(1) };
-        let mut interval = tokio::time::interval(Duration::from_secs(seconds.into()));
+        let renew_interval = Duration::from_secs(self.greeting.hello.renew_seconds.max(1).into());
+        let period = if owns_addresses { OWNER_HEARTBEAT_INTERVAL } else { renew_interval };
+        let mut interval = tokio::time::interval(period);
         interval.set_missed_tick_behavior(MissedTickBehavior::Delay);
         interval
     }

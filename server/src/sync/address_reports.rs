@@ -3,6 +3,7 @@
 //! The agent repeats a report until its view reflects it, so nothing is retried here, and a report that would not change
 //! the local state is dropped.
 
+use crate::failover_timers::server_stream::ADDRESS_REPORT_LIFETIME;
 use crate::machine::address_reports::is_news;
 use crate::pki::Identity;
 use crate::sync::rate_limit::RateLimit;
@@ -24,8 +25,6 @@ const MAX_BURST_PROPOSALS: u32 = 20;
 const PROPOSAL_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of addresses that wait for a proposal.
 const MAX_PENDING: usize = 4 * MAX_REPORTED_ADDRESSES;
-/// A report that has waited this long, as during an election, was not repeated and so no longer holds.
-const MAX_AGE: Duration = Duration::from_secs(2);
 /// Length of an Ethernet address as text.
 const MAC_LENGTH: usize = 17;
 
@@ -75,7 +74,7 @@ impl Pending {
     fn take(&self, now: Instant) -> Vec<AddressReport> {
         let pending = std::mem::take(&mut *self.0.locked()).into_values();
         pending
-            .filter(|(_, arrived)| now.saturating_duration_since(*arrived) < MAX_AGE)
+            .filter(|(_, arrived)| now.saturating_duration_since(*arrived) < ADDRESS_REPORT_LIFETIME)
             .map(|(report, _)| report)
             .collect()
     }
@@ -169,8 +168,8 @@ mod tests {
             AddressReport { mac: "0".repeat(18), ..unused(2) },
             AddressReport { observation: 99, ..unused(3) },
         ];
-        pending.insert(invalid.into_iter().chain([latest.clone()]).collect(), start + MAX_AGE);
-        assert_eq!(pending.take(start + MAX_AGE), [latest]);
-        assert_eq!(pending.take(start + MAX_AGE), []);
+        pending.insert(invalid.into_iter().chain([latest.clone()]).collect(), start + ADDRESS_REPORT_LIFETIME);
+        assert_eq!(pending.take(start + ADDRESS_REPORT_LIFETIME), [latest]);
+        assert_eq!(pending.take(start + ADDRESS_REPORT_LIFETIME), []);
     }
 }

@@ -2,10 +2,12 @@
 
 use super::Ownership;
 use super::back_off::Distrust;
-use super::states::{CONFLICT_DELAY, Conflict, Phase, Purpose, StandbyTimer};
+use super::states::{Conflict, Phase, Purpose, StandbyTimer};
 use super::steps::CONFLICT_PROBE_INTERVAL;
 use crate::announce::signature::{Fitness, Signature};
-use crate::announce::takeover::{Candidate, Claim, Evidence, Holder, Reason, SLOW_STAGGER, Verdict};
+use crate::announce::takeover::{Candidate, Claim, Evidence, Holder, Reason, Verdict};
+use crate::failover_timers::ownership::CONFLICT_DELAY;
+use crate::failover_timers::takeover::SLOW_STAGGER;
 use crate::packet::Mac;
 use std::time::Duration;
 

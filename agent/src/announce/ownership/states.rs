@@ -2,21 +2,11 @@
 
 use crate::announce::role::Role;
 use crate::announce::takeover::{Holder, Reason};
+use crate::failover_timers::ownership::{
+    CONFLICT_DELAY, FIRST_USE_PROBE_WAIT, NEW_CONFLICT_DELAY, REPEATED_PROBE_WAIT, SINGLE_PROBE_WAIT,
+};
 use crate::packet::Mac;
 use std::time::Duration;
-
-/// A foreign machine is reported once it has answered for this long. That outlasts the handover of a node of an earlier
-/// release, whose frames have no signature.
-pub const CONFLICT_DELAY: Duration = Duration::from_millis(2_500);
-/// The same for a new address, which no node can be handing over.
-const NEW_CONFLICT_DELAY: Duration = Duration::from_millis(500);
-
-/// Wait after each of the three probes of a first use. They take 1 s, where those of RFC 5227 would take 4 to 7 s.
-const FIRST_USE_PROBE_WAIT: Duration = Duration::from_millis(333);
-/// Wait after the only probe, if there is other evidence that the address needs a holder. Clients wait meanwhile.
-const SINGLE_PROBE_WAIT: Duration = Duration::from_millis(50);
-/// Wait after each of several probes for a holder that may well be there, so that one lost frame does not hide it.
-const REPEATED_PROBE_WAIT: Duration = Duration::from_millis(100);
 
 /// This node's relation to an address: a [`Phase`] without its data, for other modules to compare and log.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

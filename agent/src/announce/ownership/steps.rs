@@ -7,6 +7,7 @@ use super::states::{Announcements, Holding, NeighborCaches, Phase, Probing, Purp
 use crate::announce::role::Freshness;
 use crate::announce::signature::Fitness;
 use crate::announce::takeover::Reason;
+use crate::failover_timers::ownership::{DOUBT_PERIOD, NEW_OWNER_PATIENCE};
 use crate::plan::Family;
 use std::time::Duration;
 
@@ -17,11 +18,6 @@ const ARP_ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 const ANNOUNCEMENT_SPACING: Duration = Duration::from_millis(1_050);
 /// Minimum time between two series after conflicts with a foreign machine: DEFEND_INTERVAL of RFC 5227.
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
-/// A holder in doubt announces after this long if no server confirms it, because a successor may have come and gone.
-/// It leaves time for a request to confirm the view to time out.
-const DOUBT_PERIOD: Duration = Duration::from_secs(3);
-/// A node that has taken over gives the servers' other choice this long to program its rules, probe and show itself.
-const NEW_OWNER_PATIENCE: Duration = Duration::from_millis(1_500);
 /// Interval between the probes of a foreign machine that is not known to stay, or has missed a probe. It is short so
 /// that the address is soon served again, or the conflict reported.
 pub const CONFLICT_PROBE_INTERVAL: Duration = Duration::from_millis(250);

@@ -4,13 +4,8 @@ use super::Ownership;
 use super::states::{Announcements, HandingOver, NeighborCaches, Phase};
 use crate::announce::role::{Freshness, Role};
 use crate::announce::signature::NodeId;
+use crate::failover_timers::ownership::{HANDOVER_PERIOD, PROBE_VALIDITY};
 use std::time::Duration;
-
-/// How long a former holder answers while it waits for the new owner, which has to program its rules and probe first.
-const HANDOVER_PERIOD: Duration = Duration::from_secs(2);
-/// An address that was found unused needs no further probe for this long. It covers the report to the servers and the
-/// return of their decision.
-const PROBE_VALIDITY: Duration = Duration::from_secs(5);
 
 impl Ownership {
     /// The assignment has changed, and this node still has a role in it.

@@ -6,6 +6,7 @@ use crate::announce::ownership::{Outgoing, Surroundings};
 use crate::announce::packet::{self, Frame};
 use crate::announce::segment::Probe;
 use crate::announce::standby::{Check, Suspect, Work};
+use crate::failover_timers::neighbors::STALL;
 use crate::plan::Family;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -16,9 +17,6 @@ use std::time::Duration;
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval is at least this much per address, which limits searches to 20 per second, half the default pace.
 const SEARCH_INTERVAL_PER_ADDRESS: Duration = Duration::from_millis(50);
-/// While there is anything to answer or watch, a longer time between two calls means that the process did not run.
-/// The probes of neighbors wake it at least three times as often.
-const STALL: Duration = Duration::from_millis(1_500);
 
 /// The packets to send.
 #[derive(Debug, Default)]

@@ -3,6 +3,7 @@
 //! Invariant: a host is unreachable only if nobody saw a sign of life, the leader had a quorum, and two observers found
 //! conclusive silence (one, if there is no second).
 
+use crate::failover_timers::leader::DEADLINE_MARGIN;
 use fairlead_proto::v1::HostCheckAnswer;
 use std::time::Duration;
 
@@ -11,8 +12,6 @@ use std::time::Duration;
 pub(super) const MAX_OBSERVERS: usize = 5;
 /// The leader's own connections count as an observer's if fewer nodes than this take part.
 const ENOUGH_OBSERVERS: usize = 3;
-/// Time that a check allows, besides its window, for queries to travel and for observers to reconnect.
-const DEADLINE_MARGIN: Duration = Duration::from_millis(600);
 
 /// The question that a check answers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -11,6 +11,7 @@ use super::check::{Check, CheckResult, MAX_OBSERVERS, Purpose, Verdict};
 use super::contact::Contact;
 use super::record::{Cause, NodeFacts, Record, Step, Suspicion, full_suspicion_limit};
 use crate::controller::lease::{evaluate_silences, grace_period, has_missed_heartbeats, is_mass_failure};
+use crate::failover_timers::leader::{ENDPOINTS_WINDOW, MIN_WINDOW, PAUSE_THRESHOLD};
 use fairlead_proto::host_check::MAX_WINDOW;
 use fairlead_proto::internal::v1::{ExpireNode, LeaseEpoch, NodeOutage};
 use fairlead_proto::mutant::{self, FailoverMutant, Mutant};
@@ -25,12 +26,6 @@ pub(super) const MAX_CHECKS_PER_OBSERVER: usize = 8;
 const MAX_EXPIRIES: usize = 64;
 /// Pause between two expiries of one node, so that one that fails is not repeated in a loop.
 const EXPIRY_RETRY_DELAY: Duration = Duration::from_millis(200);
-/// The shortest window of a check. It holds several probes, so that packet loss does not look like silence.
-const MIN_WINDOW: Duration = Duration::from_millis(400);
-/// The window of a check of endpoints. It is longer, because a backend may be slow to accept.
-const ENDPOINTS_WINDOW: Duration = Duration::from_secs(1);
-/// A longer gap between two inputs means that the leader itself did not run.
-pub(super) const PAUSE_THRESHOLD: Duration = Duration::from_secs(1);
 
 /// A lease to expire.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -14,6 +14,7 @@ mod targets;
 
 pub(crate) use checker::Checker;
 
+use crate::failover_timers::leader::TICK_INTERVAL;
 use crate::machine::version::FAILOVER_VERSION;
 use crate::raft::Consensus;
 use crate::raft::proposer::Proposer;
@@ -32,8 +33,6 @@ use tokio_util::sync::CancellationToken;
 
 /// How long after its grace period a silent node's endpoints stay in service by default.
 pub(crate) const DEFAULT_KEEP_ENDPOINTS: Duration = Duration::from_secs(15 * 60);
-/// How often leases are evaluated, besides after each suspicion and check.
-const TICK_INTERVAL: Duration = Duration::from_millis(250);
 /// Minimum interval between evaluations, so that a flood of inputs is batched.
 const MIN_INTERVAL: Duration = Duration::from_millis(5);
 /// Other members count as responding if a quorum has acknowledged the leader within this time.

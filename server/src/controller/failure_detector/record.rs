@@ -5,12 +5,11 @@
 
 use super::check::{CheckResult, Purpose, Verdict};
 use crate::controller::lease::{grace_period, has_missed_heartbeats};
+use crate::failover_timers::leader::{FINDING_LIFETIME, OWNER_SILENCE, RECONNECT_TIME, SUSPICION_LIFETIME};
 use crate::sync::rate_limit::RateLimit;
 use fairlead_proto::internal::v1::{LeaseEpoch, NodeOutage};
 use std::time::{Duration, Instant};
 
-/// An owner of addresses, which sends a heartbeat every second, loses them after this much silence.
-pub(super) const OWNER_SILENCE: Duration = Duration::from_secs(10);
 /// Minimum interval between the starts of two checks of one node.
 pub(super) const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between checks of an unreachable host whose expiry the mass failure guard holds back.
@@ -21,13 +20,6 @@ pub(super) const IN_SERVICE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) const MAX_FAILED_CHECKS: u32 = 3;
 /// How long after the grace period inconclusive checks are repeated before the agent counts as silent.
 const INCONCLUSIVE_PERIOD: Duration = Duration::from_secs(5);
-/// How long agents get to reconnect after the leader was cut off, unless their grace period is shorter. It covers their
-/// longest backoff and a connection attempt that is under way, twice.
-pub(super) const RECONNECT_TIME: Duration = Duration::from_secs(15);
-/// How long an unresolved suspicion is kept after its last report, and a refuted one is remembered.
-const SUSPICION_LIFETIME: Duration = Duration::from_secs(5);
-/// How long a verdict may be acted on. The other checks that the guard waits for end within this time.
-const FINDING_LIFETIME: Duration = Duration::from_millis(1_500);
 /// Number of new suspicions that one node may raise at once.
 pub(super) const MAX_BURST_SUSPICIONS: u32 = 16;
 /// Interval at which a node may raise one more suspicion.

@@ -3,6 +3,7 @@
 //! None of them makes the stream wait, so heartbeats and host checks are still served while there is no leader.
 
 use super::{Session, Sessions, encode_message};
+use crate::failover_timers::server_stream::{HANDOVER_TIMEOUT, SUSPICION_INTERVAL};
 use crate::machine::version::FAILOVER_VERSION;
 use crate::runtime::time::{now_ms, rfc3339};
 use crate::sync::rate_limit::RateLimit;
@@ -21,16 +22,12 @@ use tokio_util::sync::CancellationToken;
 
 /// Number of suspicions that one stream may send before the rate limit drops them.
 const MAX_BURST_SUSPICIONS: u32 = 32;
-/// Interval at which the rate limit allows one more suspicion. An agent repeats up to ten of them twice a second.
-const SUSPICION_INTERVAL: Duration = Duration::from_millis(40);
 /// Number of path reports that one stream may send before the rate limit drops them.
 const MAX_BURST_PATH_REPORTS: u32 = 32;
 /// Interval at which the rate limit allows one more path report.
 const PATH_REPORT_INTERVAL: Duration = Duration::from_millis(100);
 /// Maximum number of view confirmations in progress on one stream. Further requests get no response.
 const MAX_CONFIRMATIONS: usize = 16;
-/// How long a leaving agent is kept waiting for the other nodes.
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// One stream's requests that are still in progress.
 pub(super) struct FailoverRequests {

@@ -1,8 +1,10 @@
 //! The detector's response to single, known faults.
 
 use super::super::check::{CheckResult, Verdict};
-use super::super::record::{Cause, MAX_BURST_SUSPICIONS, OWNER_SILENCE, RECONNECT_TIME};
+use super::super::record::{Cause, MAX_BURST_SUSPICIONS};
 use super::simulation::{GRACE, KEEP, Simulation, seconds};
+use crate::failover_timers::leader::OWNER_SILENCE;
+use crate::failover_timers::leader::RECONNECT_TIME;
 use fairlead_proto::internal::v1::NodeOutage::{AgentSilent, HostUnreachable, Lost, Shutdown};
 use std::time::Duration;
 
