@@ -1,8 +1,8 @@
 //! Chooses the interfaces on which an address is announced, and describes them to the servers. Pure.
 
-use crate::announce::packet::Mac;
 use crate::host::is_engine_bridge_name;
 use crate::kernel::snapshot::{self, Snapshot, is_link_local};
+use crate::packet::Mac;
 use crate::plan::Family;
 use crate::plan::ipvs::DEVICE;
 use fairlead_proto::v1::HostInterface;

@@ -4,7 +4,7 @@ use crate::announce::signature::Signature;
 use crate::packet::neighbor;
 use std::net::IpAddr;
 
-pub use crate::packet::Mac;
+use crate::packet::Mac;
 pub use crate::packet::neighbor::{Query, announcement, first_probe, probe, reply, request, unicast};
 
 /// A frame to send.

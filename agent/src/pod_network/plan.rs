@@ -2,6 +2,7 @@
 //!
 //! Invariant: two nodes choose the same transport towards each other, because both decide from the same two reports.
 
+use crate::packet::Mac;
 use crate::plan::Family;
 use fairlead_proto::model::pod_network::{
     VXLAN_DEVICE, VXLAN_PORT, WIREGUARD_DEVICE, WIREGUARD_PORT, can_use, of_item, parse_cidrs,
@@ -20,7 +21,6 @@ const ETHERNET_MTU: u32 = 1_500;
 /// A node that reports less than IPv6's minimum does not lower the others' MTU.
 const MIN_MTU: u32 = 1_280;
 
-pub(super) type Mac = [u8; 6];
 /// A WireGuard key.
 pub(super) type Key = [u8; 32];
 

@@ -1,11 +1,12 @@
 //! Keeps the tunnel device, its addresses and neighbours, and the routes, over rtnetlink. Only differences are written.
 
-use super::plan::{Mac, Plan, Tunnel, Via};
+use super::plan::{Plan, Tunnel, Via};
 use crate::kernel::linux::rtnetlink::{IfExists, Indexed, RouteFilter, RouteSocket, requests};
 use crate::kernel::linux::sysctl;
 use crate::kernel::snapshot::{
     AddressEntry, Link, NeighborEntry, NeighborTable, NextHop, POD_ROUTE_PROTOCOL, RouteEntry, VxlanSettings,
 };
+use crate::packet::Mac;
 use fairlead_proto::model::pod_network::{VXLAN_DEVICE, VXLAN_PORT, WIREGUARD_DEVICE};
 use ipnet::IpNet;
 use netlink_packet_route::address::{AddressHeaderFlags, AddressScope};
