@@ -57,14 +57,21 @@ struct Outcome {
 
 /// Fails if small probes reach `endpoint` before and after full-size ones that vanish.
 pub(super) async fn test(wire: &Wire, endpoint: SocketAddr) -> Finding {
-    match compare_sizes(wire, endpoint).await {
-        Some(finding) => finding,
-        None => Finding::NotTested("an endpoint accepts no SYN with data".to_owned()),
-    }
+    compare_sizes(wire, endpoint).await.unwrap_or_else(|obstacle| Finding::NotTested(obstacle.to_string()))
 }
 
-/// Returns `None` if small probes get no answer either, or if probes cannot be sent.
-async fn compare_sizes(wire: &Wire, endpoint: SocketAddr) -> Option<Finding> {
+/// Why the sizes could not be compared.
+#[derive(Debug, thiserror::Error)]
+enum Untestable {
+    #[error("an endpoint accepts no SYN with data")]
+    SmallProbesFail,
+    #[error("this node has no route to an endpoint")]
+    NoRoute,
+    #[error("the probes cannot be sent: {0}")]
+    NotSent(#[from] io::Error),
+}
+
+async fn compare_sizes(wire: &Wire, endpoint: SocketAddr) -> Result<Finding, Untestable> {
     let ip_header_bytes = ip::header_bytes(endpoint.ip());
     let measured_bytes = measure(wire, endpoint).await?;
     let segment_bytes = measured_bytes.min(MAX_PACKET_BYTES - ip_header_bytes);
@@ -72,36 +79,27 @@ async fn compare_sizes(wire: &Wire, endpoint: SocketAddr) -> Option<Finding> {
     let full_size = send(wire, endpoint, segment_bytes).await?;
     // A refusal or an ICMP error is an answer too, so only complete silence is suspect.
     if full_size.tally != Tally::failed(PROBES, Failure::Timeout) {
-        return Some(Finding::Passed);
+        return Ok(Finding::Passed);
     }
     // The endpoint may have died meanwhile. Or the probes have taught the host a lower path MTU, which real connections
     // use as well.
     if measure(wire, endpoint).await? < segment_bytes {
-        return Some(Finding::Passed);
+        return Ok(Finding::Passed);
     }
-    Some(Finding::Failed(Fault::black_hole(endpoint.ip(), ip_header_bytes + segment_bytes)))
+    Ok(Finding::Failed(Fault::black_hole(endpoint.ip(), ip_header_bytes + segment_bytes)))
 }
 
 /// Sends small probes, and returns the size of a connection's largest segments.
-async fn measure(wire: &Wire, endpoint: SocketAddr) -> Option<usize> {
+async fn measure(wire: &Wire, endpoint: SocketAddr) -> Result<usize, Untestable> {
     let outcome = send(wire, endpoint, tcp::HEADER_BYTES + SMALL_DATA_BYTES).await?;
-    outcome.full_segment_bytes
+    outcome.full_segment_bytes.ok_or(Untestable::SmallProbesFail)
 }
 
-/// Sends probes whose segments have this size. Returns `None` if they could not be sent.
-async fn send(wire: &Wire, endpoint: SocketAddr, segment_bytes: usize) -> Option<Outcome> {
-    try_send(wire, endpoint, segment_bytes).await.unwrap_or_else(|error| {
-        tracing::debug!(%error, %endpoint, "failed to send padded probes");
-        None
-    })
-}
-
-/// Returns `None` if the host's routes reject the endpoint.
-async fn try_send(wire: &Wire, endpoint: SocketAddr, segment_bytes: usize) -> io::Result<Option<Outcome>> {
+/// Sends probes whose segments have this size.
+async fn send(wire: &Wire, endpoint: SocketAddr, segment_bytes: usize) -> Result<Outcome, Untestable> {
+    // The burst begins with this TCP sequence number. The socket's filter uses it to pass only the burst's replies.
     let sequence = wire.next_sequence();
-    let Some(stack) = Stack::open(endpoint.ip(), sequence)? else {
-        return Ok(None);
-    };
+    let stack = Stack::open(endpoint.ip(), sequence)?.ok_or(Untestable::NoRoute)?;
     let source = stack.source;
     let allowed_by_route = stack.mtu()?.saturating_sub(ip::header_bytes(endpoint.ip()));
 
@@ -112,5 +110,19 @@ async fn try_send(wire: &Wire, endpoint: SocketAddr, segment_bytes: usize) -> io
     // A maximum segment size counts only the data.
     let allowed_by_endpoint = announced.get().map(|size| tcp::HEADER_BYTES + usize::from(size));
     let full_segment_bytes = allowed_by_endpoint.map(|bytes| bytes.min(allowed_by_route));
-    Ok(Some(Outcome { tally, full_segment_bytes }))
+    Ok(Outcome { tally, full_segment_bytes })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn probes_that_cannot_leave_are_not_blamed_on_the_endpoint() {
+        // Without a scope, the kernel cannot choose an interface for a link-local address, so nothing is sent.
+        let Finding::NotTested(reason) = test(&Wire::new(), "[fe80::1]:80".parse().unwrap()).await else {
+            panic!("nothing was tested");
+        };
+        assert!(reason.contains("cannot be sent") || reason.contains("no route"), "{reason}");
+    }
 }
