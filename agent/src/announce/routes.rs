@@ -85,7 +85,8 @@ impl Export {
         send(&changes)
     }
 
-    /// Reads the routes, and adds and deletes what differs. A route for which `may_stay` is true is left as it is.
+    /// Reads the routes, and adds and deletes what differs. An unwanted route in this export's table stays if
+    /// `may_stay` is true for its address, so that a restart withdraws no route while the address waits for its rules.
     pub fn reconcile(&mut self, may_stay: impl Fn(IpAddr) -> bool) -> io::Result<()> {
         // Searching all tables is slow on a host with a full BGP table, and is needed only once.
         let table = if self.has_swept { Some(self.table) } else { None };

@@ -124,6 +124,7 @@ impl EndpointIndex {
                 changes.unwatched.push(endpoint);
             }
         }
+        // Terminating endpoints are chosen if none is ready, so an entry with nothing `chosen` has no watches either.
         if !new.chosen.is_empty() {
             self.services.insert(service, new);
         }

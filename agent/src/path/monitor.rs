@@ -304,6 +304,7 @@ impl Monitor {
             return;
         }
         let queries = self.queries.clone();
+        // A query that names no Service tests a sample, which begins with these.
         let failing_services = self.failing.certain().map(|(key, _)| key.service.clone()).collect();
         self.answers.spawn_local(async move {
             let Answered { answer, failed } = queries.answer(&query, &failing_services).await;

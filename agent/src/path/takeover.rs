@@ -109,7 +109,7 @@ impl Schedule {
         let Some(holder) = self.holders.get_mut(holder) else {
             return;
         };
-        // The failures that a sweep finds must not start it over.
+        // While addresses still wait, further failures add nothing. Once all are taken, a new one starts another sweep.
         if !holder.sweep.is_empty() {
             return;
         }

@@ -22,10 +22,12 @@ pub(super) fn describe_host(
 ) -> io::Result<PodNetworkReport> {
     // A kernel that was started without IPv6 has no such setting.
     let has_ipv6 = sysctl::read("ipv6/conf/default/disable_ipv6") == Some(0);
+    // `normalize` drops what is invalid, and cuts the lists to the limits of a report.
     Ok(normalize(&PodNetworkReport {
         subnets: direct_subnets(network, node_ips)?.iter().map(IpNet::to_string).collect(),
         networks: networks_in_use(network).iter().map(IpNet::to_string).collect(),
         bridge_cidrs: bridges::engine_subnets(network).map(|net| net.to_string()).collect(),
+        // 0 means unknown. Nodes ignore it when they choose the network's MTU.
         mtu: link_mtu(network, node_ips)?.unwrap_or(0),
         public_key,
         endpoint: options.wireguard_endpoint.map(|endpoint| endpoint.to_string()).unwrap_or_default(),

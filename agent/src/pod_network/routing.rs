@@ -184,6 +184,7 @@ impl Device {
             local: Some(usable_source(local)),
             // The plan has every forwarding entry.
             learns: false,
+            // Outer IPv6 packets have a UDP checksum by default. For IPv4 it is a setting of the device.
             has_ipv4_checksum: local.is_ipv4(),
         };
         Self::Vxlan { mac, settings }

@@ -215,8 +215,10 @@ pub(super) fn bridge_table(plan: &Plan, bridge: &Bridge) -> Table {
     let mut rules = Vec::new();
     for own in &plan.cidrs {
         let ip = keyword(own);
+        // The host routes for the pods only if the bridge has an address in this node's range of that family.
         let can_route = bridge.subnets.iter().any(|subnet| keyword(subnet) == ip);
         if can_route {
+            // `pkttype other` is a frame for another MAC address. Only the protocols of Services are redirected.
             let between_pods = format!("iif @ports meta pkttype other {ip} saddr {own} {ip} daddr {own}");
             let to_host = format!("meta pkttype set host ether daddr set {mac}");
             rules.push(format!("{between_pods} meta l4proto {{ tcp, udp, sctp }} {to_host}"));

@@ -9,8 +9,9 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 impl Responder {
-    /// Takes the frames that have arrived, each with the index of its interface, and returns the replies. A query is
-    /// not answered if a later frame shows that another node has taken over.
+    /// Takes the frames that have arrived, each with the index of its interface, and returns the replies. A client's
+    /// query, which has no signature, is answered last, and not at all if any of the frames shows that another node has
+    /// taken over.
     pub fn receive(&mut self, now: Duration, frames: &[(u32, Vec<u8>)]) -> Vec<Frame> {
         let mut replies = Vec::new();
         let mut unsigned = Vec::new();

@@ -193,6 +193,7 @@ impl Health {
             return None;
         }
         self.probe_returned = false;
+        // There is no name if the zone is too long for one. The probe then stays running, so none is tried again.
         self.probe_name = new_name();
         self.probe_name.clone()
     }

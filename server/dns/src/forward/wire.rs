@@ -119,7 +119,8 @@ fn read_leading(decoder: &mut BinDecoder<'_>, count: u16) -> Vec<Record> {
     records
 }
 
-/// Reads the sections after the `answers`. Like the C library, it uses the answers even if one of those is damaged.
+/// Reads the sections after the `answers`. Like the C library, it uses the answers even if a later section is
+/// damaged.
 fn read_rest(decoder: &mut BinDecoder<'_>, header: &Header, answers: Vec<Record>) -> Response {
     let metadata = header.metadata;
     let authority = read_leading(decoder, header.counts.authorities);
@@ -130,7 +131,8 @@ fn read_rest(decoder: &mut BinDecoder<'_>, header: &Header, answers: Vec<Record>
         return Response::Rejected;
     }
 
-    // This is the test by which glibc moves on to its next name server.
+    // glibc moves on to its next name server after a similar test. It requires an empty additional section, where this
+    // one requires that there is no SOA record.
     let is_empty = metadata.response_code == ResponseCode::NoError && answers.is_empty();
     let claims_to_know = metadata.authoritative || metadata.recursion_available;
     let has_soa = || authority.iter().any(|record| record.record_type() == RecordType::SOA);
