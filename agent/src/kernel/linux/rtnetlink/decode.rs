@@ -157,12 +157,14 @@ pub(super) fn address(body: &[u8]) -> Option<AddressEntry> {
     })
 }
 
-/// Decodes a route if `is_wanted` accepts its header. Returns `None` for other families, such as MPLS.
-pub(super) fn route(body: &[u8], is_wanted: impl FnOnce(&RouteHeader) -> bool) -> Option<RouteEntry> {
+/// Returns whether the destination of a route has the prefix length 0, which is the second byte of the header.
+pub(super) fn is_default_route(body: &[u8]) -> bool {
+    matches!(body, [_family, 0, ..])
+}
+
+/// Decodes a route. Returns `None` for other families than IPv4 and IPv6, such as MPLS.
+pub(super) fn route(body: &[u8]) -> Option<RouteEntry> {
     let header = RouteHeader::parse(body).ok()?;
-    if !is_wanted(&header) {
-        return None;
-    }
     // A default route has no RTA_DST.
     let any_address: IpAddr = match header.address_family {
         AddressFamily::Inet => Ipv4Addr::UNSPECIFIED.into(),
@@ -252,7 +254,7 @@ mod tests {
                 is_on_link: true,
                 ..RouteEntry::new(destination.parse().unwrap(), ROUTE_PROTOCOL)
             };
-            assert_eq!(route(&requests::add_route(&written, IfExists::Fail).body, |_| true), Some(written));
+            assert_eq!(route(&requests::add_route(&written, IfExists::Fail).body), Some(written));
         }
     }
 
@@ -296,7 +298,7 @@ mod tests {
         let mut body = requests::add_route(&written, IfExists::Fail).body;
         put_attribute(&mut body, RTA_CACHEINFO, &[0; 3]);
         assert!(RouteMessage::parse(&body).is_err());
-        assert_eq!(route(&body, |_| true), Some(written));
+        assert_eq!(route(&body), Some(written));
     }
 
     proptest::proptest! {
@@ -305,7 +307,7 @@ mod tests {
             proptest::prop_assert_eq!(link(&body).is_some(), body.len() >= LINK_HEADER_BYTES);
             proptest::prop_assert!(address(&body).is_none_or(|address| address.net.prefix_len() == body[1]));
             let is_ip = || matches!(body[0].into(), AddressFamily::Inet | AddressFamily::Inet6);
-            proptest::prop_assert!(route(&body, |_| true).is_none() || is_ip());
+            proptest::prop_assert!(route(&body).is_none() || is_ip());
         }
     }
 }

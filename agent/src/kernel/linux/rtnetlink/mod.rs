@@ -21,7 +21,7 @@ use crate::plan::Family;
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::AddressScope;
-use netlink_packet_route::route::{RouteHeader, RouteScope};
+use netlink_packet_route::route::RouteScope;
 use netlink_sys::protocols::NETLINK_ROUTE;
 use nix::errno::Errno;
 use std::collections::{BTreeMap, BTreeSet};
@@ -246,18 +246,16 @@ pub(super) fn list_routes(socket: &mut NetlinkSocket, filter: &RouteFilter) -> i
 /// Decodes a route if `filter` selects it. The kernel has applied most of the filter, but callers delete what they
 /// list, so it is checked again.
 fn decode_selected_route(body: &[u8], filter: &RouteFilter) -> Option<RouteEntry> {
-    // The header is checked first, so that finding the default routes in a full BGP table stays cheap.
-    let has_selected_header = |header: &RouteHeader| {
-        if filter.only_default && header.destination_prefix_length != 0 {
-            return false;
-        }
-        filter.kind.is_none_or(|kind| kind == header.kind)
-            && filter.protocol.is_none_or(|protocol| protocol == header.protocol)
-    };
-    let route = decode::route(body, has_selected_header)?;
+    // This check needs no decoding, so finding the default routes in a full BGP table stays cheap.
+    if filter.only_default && !decode::is_default_route(body) {
+        return None;
+    }
+    let route = decode::route(body)?;
+    let has_kind = filter.kind.is_none_or(|kind| kind == route.kind);
+    let has_protocol = filter.protocol.is_none_or(|protocol| protocol == route.protocol);
     // The table is not compared: a kernel without policy routing serves other tables from the main one, and says so.
     let is_on_interface = filter.interface.is_none_or(|interface| interface == route.next_hop.interface);
-    if is_on_interface { Some(route) } else { None }
+    if has_kind && has_protocol && is_on_interface { Some(route) } else { None }
 }
 
 fn dump<T>(socket: &mut NetlinkSocket, request: &Request, decode: impl Fn(&[u8]) -> Option<T>) -> io::Result<Vec<T>> {
