@@ -37,8 +37,11 @@ pub struct DesiredSnapshot<P: Plane> {
 
 /// The reconcile loop's record of the reads in progress.
 pub struct ActiveReads<P: Plane> {
+    /// `None` if there are no readers.
     requests: Option<mpsc::Receiver<ReadRequest<P>>>,
+    /// The ID of the newest read. IDs increase, so the lowest belongs to the oldest read.
     last_id: u64,
+    /// The operations executed since each read started, by its ID. Removing an entry invalidates the read.
     executed_ops: BTreeMap<u64, Vec<P::Op>>,
 }
 
@@ -83,6 +86,7 @@ impl<P: Plane> ActiveReads<P> {
     pub fn respond(&mut self, request: ReadRequest<P>, desired: Option<&Desired<P>>, revision: u64) {
         match request {
             ReadRequest::Begin(reply) => {
+                // A reader that fails never ends its read, so old entries have to be evicted.
                 if self.executed_ops.len() >= MAX_READS {
                     self.executed_ops.pop_first();
                 }
@@ -92,9 +96,11 @@ impl<P: Plane> ActiveReads<P> {
                 }
             }
             ReadRequest::End(read_id, reply) => {
-                if let (Some(executed_ops), Some(desired)) = (self.executed_ops.remove(&read_id), desired) {
-                    let _ = reply.send(DesiredSnapshot { desired: desired.clone(), revision, executed_ops });
-                }
+                // Returning drops `reply`, which tells the reader that its read has failed.
+                let Some(executed_ops) = self.executed_ops.remove(&read_id) else { return };
+                let Some(desired) = desired else { return };
+                // A reader that has gone away needs no answer.
+                let _ = reply.send(DesiredSnapshot { desired: desired.clone(), revision, executed_ops });
             }
         }
     }
@@ -128,12 +134,16 @@ impl<P: Plane> KernelReader<P> {
         let (reply, id_rx) = oneshot::channel();
         self.asks.blocking_send(ReadRequest::Begin(reply)).map_err(|_| ReadError::Spoilt)?;
         let read_id = id_rx.blocking_recv().map_err(|_| ReadError::Spoilt)?;
+
         let mut observed = self.kernel.observe()?;
+
         let (reply, snapshot_rx) = oneshot::channel();
         self.asks.blocking_send(ReadRequest::End(read_id, reply)).map_err(|_| ReadError::Spoilt)?;
         let snapshot = snapshot_rx.blocking_recv().map_err(|_| ReadError::Spoilt)?;
+
         P::replay(&mut observed, &snapshot.executed_ops);
-        // This adds the entries that the read has skipped.
+        // The kernel can skip entries in a read that overlaps an update. This call looks them up and adds them to
+        // `observed`. The drift that it returns is not needed.
         self.kernel.find_drift(&mut observed, &snapshot.desired);
         Ok((observed, snapshot))
     }

@@ -6,6 +6,7 @@ use crate::kernel::{Kernel, KernelError};
 use crate::plan::{Desired, Plane};
 use crate::reconcile::drift_reports::MAX_NAMES;
 use fairlead_proto::simulation::spawn_blocking;
+use fairlead_proto::v1::DriftReport;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::task::JoinHandle;
@@ -19,7 +20,9 @@ const MAX_DETECTION_TIME: Duration = Duration::from_secs(22);
 
 /// A drift check in progress.
 pub(crate) struct DriftCheck<P: Plane> {
+    /// When the read started.
     pub(crate) started: Instant,
+    /// The current step.
     task: JoinHandle<Result<CheckOutcome<P>, KernelError>>,
     /// Operations executed since the current step (reading or comparing) started.
     pub(crate) executed_ops: Vec<P::Op>,
@@ -57,34 +60,39 @@ impl<P: Plane> DriftCheck<P> {
 
 /// Waits for the current step of the check to finish. Never completes if no check is running.
 pub(crate) async fn next_outcome<P: Plane>(check: &mut Option<DriftCheck<P>>) -> Result<CheckOutcome<P>, KernelError> {
-    match check {
-        Some(check) => match (&mut check.task).await {
-            Ok(outcome) => outcome,
-            Err(error) => Err(KernelError::Refused(error.to_string())),
-        },
-        None => std::future::pending().await,
+    let Some(check) = check else {
+        return std::future::pending().await;
+    };
+    match (&mut check.task).await {
+        Ok(outcome) => outcome,
+        // The task panicked or was cancelled.
+        Err(error) => Err(KernelError::Refused(error.to_string())),
     }
 }
 
 /// Returns the pause after a check that took `cost`. It allows for two checks within [`MAX_DETECTION_TIME`], because
 /// drift that one check just missed is found only at the end of the next.
 pub(crate) fn cooldown(cost: Duration) -> Duration {
-    (cost * CHECK_TIME_DIVISOR).min(MAX_DETECTION_TIME.saturating_sub(cost * 2)).max(cost)
+    let preferred = cost * CHECK_TIME_DIVISOR;
+    let longest_for_detection = MAX_DETECTION_TIME.saturating_sub(cost * 2);
+    // However slow checks are, they take at most half of the time.
+    preferred.min(longest_for_detection).max(cost)
 }
 
 /// Logs and counts the repairs among `ops`. Returns descriptions of the first few, and the total number.
-pub(crate) fn log_drift<P: Plane>(ops: &[P::Op]) -> (Vec<String>, u64) {
-    let count = ops.iter().filter(|op| P::is_repair(op)).count() as u64;
-    let names: Vec<String> =
-        ops.iter().filter(|op| P::is_repair(op)).take(MAX_NAMES).map(ToString::to_string).collect();
+pub(crate) fn log_drift<P: Plane>(ops: &[P::Op]) -> DriftReport {
+    let repairs = || ops.iter().filter(|op| P::is_repair(op));
+    let count = repairs().count() as u64;
+    let names: Vec<String> = repairs().take(MAX_NAMES).map(ToString::to_string).collect();
     metrics::counter!("fairlead_agent_drift_total").increment(count);
     for name in &names {
         tracing::warn!("repairing drift: {name}");
     }
-    if let Some(more) = count.checked_sub(MAX_NAMES as u64).filter(|more| *more > 0) {
+    let more = count.saturating_sub(MAX_NAMES as u64);
+    if more > 0 {
         tracing::warn!(more, "further drift repairs not logged");
     }
-    (names, count)
+    DriftReport { names, count }
 }
 
 #[cfg(test)]

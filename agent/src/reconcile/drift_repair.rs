@@ -1,9 +1,15 @@
 //! The reconcile loop's drift handling: schedules drift checks and repairs the differences that they find.
+//!
+//! Drift is a difference between the kernel and the desired rules, usually from an external change: one that another
+//! program has made. A check has two steps, which both run in the background: it reads the kernel, and then compares.
+//! The loop goes on updating the kernel meanwhile, and those operations are replayed on what was read.
 
 use crate::kernel::KernelError;
-use crate::plan::{DiffStyle, Plane};
+use crate::kernel::time_budget::TimeBudget;
+use crate::last_error::LastError;
+use crate::plan::{Desired, DiffStyle, Plane};
 use crate::reconcile::Reconciler;
-use crate::reconcile::drift_check::{CheckOutcome, DriftCheck, cooldown, log_drift};
+use crate::reconcile::drift_check::{CHECK_TIME_DIVISOR, CheckOutcome, DriftCheck, cooldown, log_drift};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -15,86 +21,146 @@ const NOTIFIED_INTERVAL_FACTOR: u32 = 20;
 const RECHECK_DELAY: Duration = Duration::from_millis(200);
 /// A check is discarded if this many operations were executed while it ran.
 const MAX_OPS_DURING_CHECK: usize = 100_000;
+/// Time that drift checks may use in a burst before they are rate-limited.
+const CHECK_BURST: Duration = Duration::from_secs(2);
+
+/// Decides when the next drift check starts.
+pub(super) struct CheckSchedule {
+    /// The interval between checks of a kernel that sends no notifications.
+    pub polling_interval: Duration,
+    /// Whether the kernel sends notifications of external changes.
+    pub has_notifications: bool,
+    /// When the next check starts, unless one is still running.
+    pub next_at: Instant,
+    /// Limits the share of time that checks take.
+    budget: TimeBudget,
+    /// Earliest start of the next check, as allowed by `budget`.
+    cooldown_until: Instant,
+    /// Whether the running check does not suffice, so that the next follows after [`RECHECK_DELAY`] instead of a whole
+    /// interval. Starting a check clears it.
+    recheck_needed: bool,
+    /// Whether an external change was notified, and no read that started after it has finished yet.
+    awaits_read_of_change: bool,
+    /// The error of the last step, so that a repeated error is logged only once.
+    last_error: LastError,
+}
+
+impl CheckSchedule {
+    pub(super) fn new(polling_interval: Duration) -> Self {
+        Self {
+            polling_interval,
+            has_notifications: false,
+            next_at: Instant::now() + polling_interval,
+            budget: TimeBudget::new(CHECK_TIME_DIVISOR, CHECK_BURST, Instant::now().into()),
+            cooldown_until: Instant::now(),
+            recheck_needed: false,
+            awaits_read_of_change: false,
+            last_error: LastError::default(),
+        }
+    }
+
+    /// Returns the interval between periodic checks.
+    fn interval(&self) -> Duration {
+        if self.has_notifications { self.polling_interval * NOTIFIED_INTERVAL_FACTOR } else { self.polling_interval }
+    }
+
+    /// Returns to the polling interval after notifications have stopped.
+    pub(super) fn fall_back_to_polling(&mut self) {
+        self.has_notifications = false;
+        self.next_at = self.next_at.min(Instant::now() + self.polling_interval);
+    }
+
+    /// Brings the next check forward, as far as the cooldown allows.
+    pub(super) fn on_external_change(&mut self) {
+        // A check that is running may have read the kernel before the change.
+        self.recheck_needed = true;
+        self.awaits_read_of_change = true;
+        let wanted_at = self.next_at.min(Instant::now() + RECHECK_DELAY);
+        self.next_at = wanted_at.max(self.cooldown_until);
+    }
+
+    /// Decides whether a check must be repeated, given the number of operations that the agent executed during its
+    /// read.
+    ///
+    /// The kernel can skip entries in a read that overlaps an update. If it skips one that another program has added,
+    /// the check misses that drift. The first check after an external change is therefore repeated, once, if the agent
+    /// changed the kernel during the read.
+    fn on_read_finished(&mut self, ops_during_read: usize) {
+        if self.recheck_needed {
+            // An external change arrived during this read. Another check follows anyway, and that is the first one
+            // after the change, so `awaits_read_of_change` stays set for it.
+            return;
+        }
+        if self.awaits_read_of_change {
+            self.awaits_read_of_change = false;
+            self.recheck_needed = ops_during_read > 0;
+        }
+    }
+
+    /// Schedules the check after one that took `cost`. It starts after `interval`, or sooner if a recheck is needed,
+    /// but never during the cooldown.
+    fn schedule_next(&mut self, cost: Duration, interval: Duration) {
+        self.cooldown_until = self.budget.spend(cost, cooldown(cost), Instant::now().into()).into();
+        let delay = if self.recheck_needed { RECHECK_DELAY } else { interval };
+        self.next_at = self.cooldown_until.max(Instant::now() + delay);
+    }
+}
 
 impl<P: Plane> Reconciler<P> {
     /// Subscribes to the kernel's notifications of external changes, if it supports them.
     pub(super) fn subscribe_to_kernel(&mut self) -> mpsc::Receiver<()> {
         let (sender, notifications) = mpsc::channel(1);
-        let callback = move |changed| {
-            // If the channel is full, a notification is already pending.
-            if changed && sender.try_send(()).is_ok() { true } else { !sender.is_closed() }
+        // The kernel's thread runs until the callback returns `false`, which it does once the loop has ended.
+        let callback = move |changed: bool| {
+            if changed && sender.try_send(()).is_ok() {
+                return true;
+            }
+            // A full channel is no failure: a notification is already pending.
+            !sender.is_closed()
         };
-        self.has_notifications = self.kernel.watch(Box::new(callback)).unwrap_or_else(|error| {
+        self.checks.has_notifications = self.kernel.watch(Box::new(callback)).unwrap_or_else(|error| {
             tracing::error!(%error, "failed to subscribe to rule changes; detecting drift by polling only");
             false
         });
-        self.next_check_at = Instant::now() + self.effective_check_interval();
-        if self.has_notifications {
+        self.checks.next_at = Instant::now() + self.checks.interval();
+        if self.checks.has_notifications {
             // Changes between the first sync and the subscription produced no notification.
-            self.schedule_recheck();
+            self.checks.on_external_change();
         }
         notifications
     }
 
-    /// Returns to the normal check interval after notifications have stopped.
-    pub(super) fn fall_back_to_polling(&mut self) {
-        self.has_notifications = false;
-        self.next_check_at = self.next_check_at.min(Instant::now() + self.effective_check_interval());
-    }
-
-    /// Returns the interval between periodic drift checks.
-    fn effective_check_interval(&self) -> Duration {
-        if self.has_notifications { self.check_interval * NOTIFIED_INTERVAL_FACTOR } else { self.check_interval }
-    }
-
-    /// Schedules an early drift check after an external change.
-    pub(super) fn schedule_recheck(&mut self) {
-        (self.recheck_needed, self.repeats_disturbed_check) = (true, true);
-        self.next_check_at = self.next_check_at.min(Instant::now() + RECHECK_DELAY).max(self.cooldown_until);
-    }
-
+    /// Starts the check that is due.
     pub(super) fn start_drift_check(&mut self) {
-        self.next_check_at = Instant::now() + self.effective_check_interval();
-        self.recheck_needed = false;
+        // This time applies if the check is skipped or abandoned. One that finishes sets its own.
+        self.checks.next_at = Instant::now() + self.checks.interval();
+        self.checks.recheck_needed = false;
         if !self.in_sync {
+            // The full sync that is pending reads the kernel and removes any drift.
             return;
         }
         self.drift_check = Some(DriftCheck::start(self.kernel.clone()));
     }
 
-    /// Starts comparing `observed` with a copy of the desired rules in the background, because comparing is slow and
-    /// must not delay updates. Returns `false` if the read is outdated and must be repeated.
-    fn start_comparison(&mut self, observed: P::Observed, check: DriftCheck<P>) -> bool {
-        let is_current = self.in_sync && check.executed_ops.len() < MAX_OPS_DURING_CHECK;
-        self.drift_check = self
-            .desired
-            .as_ref()
-            .filter(|_| is_current)
-            .map(|desired| check.compare(self.kernel.clone(), observed, desired.clone()));
-        self.drift_check.is_some()
-    }
-
-    /// Handles a finished step of the drift check: starts the comparison, or repairs drift and schedules the next
-    /// check.
+    /// Continues after a step of the drift check. A read is followed by the comparison. Any other outcome ends the
+    /// check: drift is repaired, and the next check is scheduled.
     pub(super) fn on_check_outcome(&mut self, outcome: Result<CheckOutcome<P>, KernelError>) {
         let Some(check) = self.drift_check.take() else {
             return;
         };
         let started = check.started;
-        let mut interval = self.effective_check_interval();
-        let failure = outcome.as_ref().err().map(ToString::to_string);
-        let is_new_error = failure != self.last_read_error;
-        self.last_read_error = failure;
+        let mut interval = self.checks.interval();
+        let is_new_error = self.checks.last_error.update(&outcome).is_some();
         match outcome {
             Ok(CheckOutcome::Observed(observed)) => {
-                // With a newer notification, this is left to the check that follows it.
-                if !self.recheck_needed && std::mem::take(&mut self.repeats_disturbed_check) {
-                    self.recheck_needed = !check.executed_ops.is_empty();
-                }
-                if self.start_comparison(observed, check) {
+                self.checks.on_read_finished(check.executed_ops.len());
+                if let Some(desired) = self.comparable_rules(&check.executed_ops) {
+                    // Comparing is slow and must not delay updates, so it works on a copy in the background.
+                    let comparison = check.compare(self.kernel.clone(), observed, desired.clone());
+                    self.drift_check = Some(comparison);
                     return;
                 }
-                self.recheck_needed = true;
+                self.checks.recheck_needed = true;
             }
             Ok(CheckOutcome::InSync) => {}
             Ok(CheckOutcome::Drifted(observed)) => self.repair(observed, &check.executed_ops),
@@ -103,32 +169,40 @@ impl<P: Plane> Reconciler<P> {
                     tracing::error!(%error, "failed to read the kernel rules; drift cannot be repaired");
                 }
                 // A notified change may still be undetected, so retry at the shorter interval.
-                interval = self.check_interval;
+                interval = self.checks.polling_interval;
             }
         }
-        let cost = started.elapsed();
-        self.cooldown_until = self.check_budget.spend(cost, cooldown(cost), Instant::now().into()).into();
-        let delay = if self.recheck_needed { RECHECK_DELAY } else { interval };
-        self.next_check_at = self.cooldown_until.max(Instant::now() + delay);
+        self.checks.schedule_next(started.elapsed(), interval);
     }
 
-    /// Repairs and reports the differences between `observed` and the desired rules.
+    /// Returns the desired rules, if a read that lacks `executed_ops` can still be compared with them. It cannot if a
+    /// full sync is pending, or if there are too many operations to replay. The check must then be repeated.
+    fn comparable_rules(&self, executed_ops: &[P::Op]) -> Option<&Desired<P>> {
+        if !self.in_sync || executed_ops.len() >= MAX_OPS_DURING_CHECK {
+            return None;
+        }
+        self.desired.as_ref()
+    }
+
+    /// Repairs and reports the differences between `observed` and the desired rules. `executed_ops` are the operations
+    /// that the agent executed during the comparison.
     fn repair(&mut self, mut observed: P::Observed, executed_ops: &[P::Op]) {
-        let Some(desired) = self.desired.as_ref().filter(|_| self.in_sync && executed_ops.len() < MAX_OPS_DURING_CHECK)
-        else {
-            self.recheck_needed = true;
+        let Some(desired) = self.comparable_rules(executed_ops) else {
+            self.checks.recheck_needed = true;
             return;
         };
+        // The comparison used a copy of the desired rules, which may be outdated, so the diff is computed again.
         P::replay(&mut observed, executed_ops);
         let ops = P::diff(&observed, desired, DiffStyle::Edit);
         if ops.is_empty() {
             return;
         }
-        let (names, count) = log_drift::<P>(&ops);
+        let repairs = log_drift::<P>(&ops);
         let started = Instant::now();
         let result = self.execute(ops);
-        if result.is_ok() && count > 0 {
-            self.drift_reports.record(names, count);
+        // The count is zero if `ops` only deletes conntrack entries, which is a precaution and not a repair.
+        if result.is_ok() && repairs.count > 0 {
+            self.drift_reports.record(repairs.names, repairs.count);
         }
         self.finish_update(started, result);
     }

@@ -29,12 +29,14 @@ impl DriftReports {
     /// Takes the pending report, or returns `None` if nothing was repaired.
     #[must_use]
     pub fn take(&self) -> Option<DriftReport> {
-        Some(std::mem::take(&mut *self.pending.locked())).filter(|report| report.count > 0)
+        let report = std::mem::take(&mut *self.pending.locked());
+        if report.count > 0 { Some(report) } else { None }
     }
 
     /// Requeues a report that could not be sent, merging it with any newer repairs.
     pub fn requeue(&self, report: DriftReport) {
         let mut pending = self.pending.locked();
+        // The requeued names go first, because a report keeps the earliest ones.
         let newer = std::mem::replace(&mut *pending, report);
         pending.count += newer.count;
         pending.names.extend(newer.names);

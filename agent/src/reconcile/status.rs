@@ -19,7 +19,9 @@ const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// The liveness and status of an agent, updated by its tasks.
 #[derive(Debug)]
 pub struct AgentStatus {
+    /// Asks the reconcile loop for a sign of life.
     ping: Notify,
+    /// Counts the loop's answers.
     pongs: watch::Sender<u64>,
     inner: Mutex<Inner>,
 }
@@ -28,7 +30,9 @@ pub struct AgentStatus {
 struct Inner {
     /// When the loop became busy, or `None` while it is idle.
     busy_since: Option<Instant>,
+    /// The name of the data plane.
     mode: &'static str,
+    /// `None` while the agent is starting.
     progress: Option<watch::Receiver<Progress>>,
     /// The server that the agent is connected to.
     server: Option<String>,
@@ -51,6 +55,7 @@ impl AgentStatus {
             if let Some(since) = self.inner.locked().busy_since {
                 return since.elapsed() < MAX_BUSY_TIME;
             }
+            // The loop may become busy instead of answering, so a timeout leads to another look at `busy_since`.
             if let Ok(changed) = tokio::time::timeout(BUSY_POLL_INTERVAL, pongs.changed()).await {
                 return changed.is_ok();
             }
@@ -99,7 +104,8 @@ impl AgentStatus {
     /// Sets the data plane mode and the progress that the status line shows.
     pub(crate) fn set_dataplane(&self, mode: &'static str, progress: watch::Receiver<Progress>) {
         let mut inner = self.inner.locked();
-        (inner.mode, inner.progress) = (mode, Some(progress));
+        inner.mode = mode;
+        inner.progress = Some(progress);
     }
 
     /// Sets the server that the agent is connected to.
