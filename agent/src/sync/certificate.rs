@@ -3,8 +3,8 @@
 //!
 //! Only the streams to the servers need it: the rules of the saved view are maintained without any server.
 //!
-//! The certificate before the latest is kept too. If a renewal took place while a clock was ahead, the latest is not valid
-//! yet, and the node uses the previous one to renew again.
+//! The certificate before the latest is kept too. If a renewal took place while a clock was ahead, the latest is not
+//! valid yet, and the node uses the previous one to renew again.
 
 use crate::config::{Config, Security};
 use crate::disk_worker::{DISK_WAIT, DiskWorker};
@@ -24,8 +24,9 @@ use tokio_util::sync::CancellationToken;
 
 /// Interval between checks whether the certificate is due for renewal.
 const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval for the first 60 checks, so that very short lifetimes work in experiments.
+/// Interval for the first [`INITIAL_CHECKS`] checks, so that very short lifetimes work in experiments.
 const INITIAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const INITIAL_CHECKS: usize = 60;
 /// Minimum interval between warnings that the join token does not work.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// A certificate that becomes valid within this many seconds is awaited rather than replaced. If this host's clock is
@@ -64,6 +65,7 @@ pub struct NodeCertificate {
     dns_members: Mutex<Vec<String>>,
     dir: PathBuf,
     disk: DiskWorker,
+    /// Held while new credentials are saved and adopted.
     saving: tokio::sync::Mutex<()>,
     /// The user and group IDs for new files, if they are not this process's.
     owner: Option<(u32, u32)>,
@@ -89,11 +91,14 @@ impl NodeCertificate {
         let stored: Vec<Credentials> = match (read(CERTIFICATE_FILE)?, read(CA_FILE)?) {
             (Some(latest), Some(ca)) => std::iter::once(latest)
                 .chain(read(PREVIOUS_FILE)?)
+                // Each file holds both a certificate and its key.
                 .map(|pem| Credentials { ca: ca.clone(), certificate: pem.clone(), key: pem })
                 .collect(),
             _ => Vec::new(),
         };
-        stored.iter().take(1).for_each(record_expiry_metric);
+        if let Some(latest) = stored.first() {
+            record_expiry_metric(latest);
+        }
         Ok(Self {
             security: config.security.clone(),
             node: config.node_name.clone(),
@@ -193,6 +198,7 @@ impl NodeCertificate {
         Ok(Transport::tls(tls::client_config(&credentials)?))
     }
 
+    /// Logs the failure, at most once per [`WARNING_INTERVAL`].
     fn warn_of_failed_rejoin(&self, server: &str, error: &CertificateError) {
         let mut last_warning = self.last_warning.locked();
         if last_warning.is_none_or(|at| at.elapsed() >= WARNING_INTERVAL) {
@@ -201,9 +207,11 @@ impl NodeCertificate {
         }
     }
 
+    /// Obtains a certificate from `server` with the join token, and saves it.
     async fn join(&self, server: &str, token: &JoinToken) -> Result<Credentials, CertificateError> {
         let pending_key = || self.pending_key.locked();
         let new_key = tls::certificate_request(&[])?;
+        // The new key is used only if no earlier attempt has left one.
         let (key, request) = pending_key().get_or_insert(new_key).clone();
         let issued = enroll::enroll_node_with_key(server, token, &self.node, key, request).await?;
         self.save(&issued).await?;
@@ -215,7 +223,9 @@ impl NodeCertificate {
     /// Renews the certificate whenever it is due, until cancelled. Failed renewals are retried.
     pub async fn run(self: std::sync::Arc<Self>, cancel: CancellationToken) {
         for round in 0_usize.. {
-            if let Some(credentials) = self.credentials().filter(|_| self.is_renewal_due()) {
+            if let Some(credentials) = self.credentials()
+                && self.is_renewal_due()
+            {
                 let server = self.pick_server(round);
                 let renew = async {
                     let issued = enroll::renew(&server, &credentials).await?;
@@ -230,9 +240,10 @@ impl NodeCertificate {
                     Err(error) => tracing::warn!(%error, "failed to renew the node certificate; will retry"),
                 }
             }
+            let interval = if round < INITIAL_CHECKS { INITIAL_CHECK_INTERVAL } else { CHECK_INTERVAL };
             tokio::select! {
                 () = cancel.cancelled() => return,
-                () = tokio::time::sleep(if round < 60 { INITIAL_CHECK_INTERVAL } else { CHECK_INTERVAL }) => {}
+                () = tokio::time::sleep(interval) => {}
             }
         }
     }
@@ -249,6 +260,7 @@ impl NodeCertificate {
         select(&self.stored.locked(), now_seconds()).cloned()
     }
 
+    /// Returns whether the latest certificate is old enough to renew, or starts too far in the future to wait for.
     fn is_renewal_due(&self) -> bool {
         let stored = self.stored.locked();
         let now_s = now_seconds();
@@ -262,6 +274,7 @@ impl NodeCertificate {
     async fn save(&self, issued: &Credentials) -> io::Result<()> {
         // A renewal and a rejoin can finish at the same time.
         let _saving = self.saving.lock().await;
+        // The credentials in use are kept, because by this host's clock the new ones may not be valid yet.
         let previous = self.credentials().map(|previous| previous.certificate);
         self.disk.run_async(self.file_writer(issued, previous.clone())).await.unwrap_or(Ok(()))?;
         let to_credentials = |pem: String| Credentials { ca: issued.ca.clone(), certificate: pem.clone(), key: pem };
@@ -273,11 +286,16 @@ impl NodeCertificate {
 
     /// Returns a function that writes the certificate files. It blocks.
     fn file_writer(&self, issued: &Credentials, previous: Option<String>) -> impl FnOnce() -> io::Result<()> + use<> {
-        let (dir, owner, ca, pem) = (self.dir.clone(), self.owner, issued.ca.clone(), to_pem(issued));
+        let dir = self.dir.clone();
+        let owner = self.owner;
+        let ca = issued.ca.clone();
+        let pem = to_pem(issued);
         move || {
             let write = |name, text: &str| write_private_for(&dir.join(name), text, owner);
             write(CA_FILE, &ca)?;
-            previous.iter().try_for_each(|previous| write(PREVIOUS_FILE, previous))?;
+            if let Some(previous) = &previous {
+                write(PREVIOUS_FILE, previous)?;
+            }
             write(CERTIFICATE_FILE, &pem)
         }
     }

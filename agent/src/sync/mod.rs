@@ -1,8 +1,8 @@
 //! The sync stream to a server. It receives view updates and sends acknowledgements, heartbeats and reports.
 //!
 //! The agent can use any server. When a stream ends, it tries the next one after a short, jittered backoff
-//! (`rotation`), or at once if the server's host has died (`server_watch`). `stream` runs one stream, with its `updates`
-//! and `queries`.
+//! (`rotation`), or at once if the server's host has died (`server_watch`). `stream` runs one stream, with its
+//! `updates` and `queries`. `sender` describes how updates are acknowledged.
 //!
 //! Invariant: a revision is acknowledged only after the kernel is programmed and the revision has been written to the
 //! state directory (a write that fails is logged, and one that hangs is awaited for only a second). If an update does
@@ -109,13 +109,15 @@ pub struct Greeting {
 /// The parts of fast failover that use the stream. By default the node takes no part in it.
 #[derive(Default)]
 pub(crate) struct Failover {
+    /// Carries the failover tasks' messages to the server.
     pub link: ServerLink,
+    /// The endpoints that outlier detection has ejected, which servers can query.
     pub ejections: Ejections,
     /// What the node can announce. `None` in dry-run mode.
     pub support: Option<watch::Receiver<FailoverSupport>>,
-    /// `None` if host monitoring is off.
+    /// The hosts that have stopped responding. `None` if host monitoring is off.
     pub silent_hosts: Option<SilentHosts>,
-    /// `None` in dry-run mode.
+    /// Tests network paths on request. `None` in dry-run mode.
     pub paths: Option<Paths>,
 }
 
@@ -124,10 +126,13 @@ pub struct SyncClient {
     greeting: Greeting,
     certificate: Arc<NodeCertificate>,
     shared: Arc<SharedView>,
+    /// The probes' results that are waiting to be sent.
     pod_reports: Arc<PendingReports>,
     dataplane: Arc<DataplaneQueries>,
+    /// How far the reconcile loop has programmed the kernel.
     progress: watch::Receiver<Progress>,
     saver: ViewSaver,
+    /// The cluster's ID, settings and members, from the last [`Welcome`] or the state directory.
     cluster: Welcome,
     /// The report on this host's workloads.
     workload_report: Arc<WorkloadReporter>,
@@ -152,7 +157,8 @@ impl SyncClient {
         store: ViewStore,
         cluster: Welcome,
     ) -> Self {
-        let (progress, saver) = (dataplane.progress.clone(), ViewSaver::new(store, shared.clone()));
+        let progress = dataplane.progress.clone();
+        let saver = ViewSaver::new(store, shared.clone());
         Self {
             greeting,
             certificate,
@@ -165,6 +171,7 @@ impl SyncClient {
             workload_report: Arc::default(),
             channel: watch::Sender::new(None),
             status: Arc::default(),
+            // Placeholders until `with_host`. They have no sender, so they never change.
             node_ip: watch::channel(IpAddr::from([0; 4])).1,
             host: watch::channel(HostReport::default()).1,
             failover: Failover::default(),
@@ -174,7 +181,8 @@ impl SyncClient {
     /// Sends the workload `report` to the servers, and publishes the current connection on `channel`.
     #[must_use]
     pub fn with_workloads(mut self, report: Arc<WorkloadReporter>, channel: watch::Sender<Option<Channel>>) -> Self {
-        (self.workload_report, self.channel) = (report, channel);
+        self.workload_report = report;
+        self.channel = channel;
         self
     }
 
@@ -188,7 +196,8 @@ impl SyncClient {
     /// Reconnects when the node's address changes, and sends the host's report.
     #[must_use]
     pub fn with_host(mut self, node_ip: watch::Receiver<IpAddr>, report: watch::Receiver<HostReport>) -> Self {
-        (self.node_ip, self.host) = (node_ip, report);
+        self.node_ip = node_ip;
+        self.host = report;
         self
     }
 
@@ -218,11 +227,13 @@ impl SyncClient {
 
     /// Returns the configured servers and the members. The DNS standby may have learned some while no agent ran.
     fn known_servers(&self) -> Vec<String> {
-        merge_servers(&merge_servers(&self.greeting.servers, &self.cluster.servers), &self.certificate.dns_members())
+        let servers = merge_servers(&self.greeting.servers, &self.cluster.servers);
+        merge_servers(&servers, &self.certificate.dns_members())
     }
 
     /// Opens one stream after another. Returns only if there are no servers.
     async fn reconnect(&mut self) {
+        // A random start spreads the agents over the servers.
         let first = rand::rng().random_range(0..self.greeting.servers.len().max(1));
         let mut rotation = Rotation::new(first, Instant::now());
         let mut watch = ServerWatch::new(self.failover.silent_hosts.clone(), self.failover.support.clone());
@@ -236,21 +247,29 @@ impl SyncClient {
             };
             let started = Instant::now();
             let end = self.run_stream(server, &mut watch).await;
+
             watch.set_current(None);
-            if self.channel.send_replace(None).is_some() {
+            // The channel is shared only after a server has accepted the stream.
+            let was_accepted = self.channel.send_replace(None).is_some();
+            if was_accepted {
                 rotation.on_disconnect(Instant::now());
             }
             self.status.set_server(None);
             metrics::gauge!("fairlead_agent_connected").set(0.0);
             if self.failover.link.has_left() {
+                // The agent is shutting down, and another stream would make the node ready again.
                 return std::future::pending().await;
             }
+
             metrics::counter!("fairlead_agent_stream_ends_total").increment(1);
+            // A deliberate bug, which tests switch on to show that they detect it.
             if mutant::is_on(Mutant::FlushOnDisconnect) {
                 mutant::flush();
             }
             let reason = log_end(server, &end, &last_reason);
+            // After a stream that was stable, even the same reason is worth logging again.
             last_reason = if started.elapsed() > STABLE_AFTER { String::new() } else { reason };
+
             let outcome = match &end {
                 Ok(_) => Outcome::Interrupted,
                 Err(end) if is_rejection(end) => Outcome::Rejected,
@@ -263,7 +282,9 @@ impl SyncClient {
                 self.certificate.request_rejoin();
             }
             let jittered = delay.mul_f64(rand::rng().random_range(0.5..1.0));
-            if tokio::time::timeout(jittered, watch.interruption()).await.is_ok() {
+            // News about the network cuts the delay short.
+            let was_interrupted = tokio::time::timeout(jittered, watch.interruption()).await.is_ok();
+            if was_interrupted {
                 rotation.on_end(Outcome::Interrupted, Duration::ZERO, Instant::now());
             }
         }
@@ -272,12 +293,16 @@ impl SyncClient {
 
 /// Logs why a stream ended, and returns the reason. A repeated one is logged only at debug level.
 fn log_end(server: &str, end: &Result<Interruption, StreamEnd>, last_reason: &str) -> String {
-    let reason = end.as_ref().map_or_else(ToString::to_string, ToString::to_string);
+    let reason = match end {
+        Ok(interruption) => interruption.to_string(),
+        Err(end) => end.to_string(),
+    };
+    let is_refused = end.as_ref().is_err_and(|end| {
+        matches!(end, StreamEnd::OtherCluster { .. }) || is_rejection(end) || needs_new_certificate(end)
+    });
     if reason == last_reason {
         tracing::debug!(server, reason, "still not connected to a server");
-    } else if end.as_ref().is_err_and(|end| {
-        matches!(end, StreamEnd::OtherCluster { .. }) || is_rejection(end) || needs_new_certificate(end)
-    }) {
+    } else if is_refused {
         tracing::error!(server, reason, "the server rejected this node");
     } else {
         tracing::warn!(server, reason, "not connected to a server; existing rules stay in place");
@@ -290,10 +315,10 @@ fn log_end(server: &str, end: &Result<Interruption, StreamEnd>, last_reason: &st
 #[must_use]
 pub fn merge_servers(configured: &[String], learned: &[String]) -> Vec<String> {
     let mut servers = configured.to_vec();
-    let usable =
-        |server: &&String| server.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && !port.is_empty());
-    for server in learned.iter().filter(usable) {
-        if !servers.contains(server) {
+    for server in learned {
+        let has_host_and_port =
+            server.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && !port.is_empty());
+        if has_host_and_port && !servers.contains(server) {
             servers.push(server.clone());
         }
     }
@@ -305,16 +330,25 @@ pub fn merge_servers(configured: &[String], learned: &[String]) -> Vec<String> {
 pub fn cluster_facts(configured: &[String], cluster: &Welcome) -> ClusterFacts {
     let servers = merge_servers(configured, &cluster.servers);
     ClusterFacts {
+        // One range for each IP family. The text is empty before the first Welcome.
         service_cidrs: cluster.service_cidr.split(',').filter_map(|text| text.trim().parse().ok()).collect(),
         servers: servers.iter().filter_map(|server| server.parse().ok()).collect(),
     }
 }
 
+/// Returns a random run ID, by which the servers tell apart two agents that claim the same node.
+pub(crate) fn new_run_id() -> String {
+    format!("{:016x}", rand::random::<u64>())
+}
+
+/// Returns whether the TLS handshake failed because the server rejected the node's certificate.
 fn needs_new_certificate(end: &StreamEnd) -> bool {
     matches!(end, StreamEnd::Connect(error) if is_certificate_rejection(error))
 }
 
+/// Returns whether the server was reached and refused this node, as opposed to being unavailable.
 fn is_rejection(end: &StreamEnd) -> bool {
     use tonic::Code::{FailedPrecondition, InvalidArgument, PermissionDenied, Unauthenticated};
-    matches!(end, StreamEnd::Status(status) if matches!(status.code(), FailedPrecondition | InvalidArgument | PermissionDenied | Unauthenticated))
+    let StreamEnd::Status(status) = end else { return false };
+    matches!(status.code(), FailedPrecondition | InvalidArgument | PermissionDenied | Unauthenticated)
 }

@@ -1,5 +1,9 @@
 //! Runs the queries of one stream. Host checks and path tests have their own limits, so that they never wait for slow
 //! diagnostics.
+//!
+//! A server uses one message type for all of these, and the field that it sets selects the kind: a host check (does
+//! another host respond?), a path query (do packets reach other nodes?), a report on the paths to this node, the list
+//! of ejected endpoints, or else diagnostics, which inspect the data plane.
 
 use super::Failover;
 use crate::diagnostics::queries::DataplaneQueries;
@@ -28,21 +32,28 @@ const REPORT_DELAY: Duration = Duration::from_secs(2);
 pub(super) struct Queries {
     dataplane: Arc<DataplaneQueries>,
     ejections: Ejections,
+    /// Whether host monitoring is on.
     checks_hosts: bool,
-    diagnostics: (mpsc::Sender<DataplaneAnswer>, mpsc::Receiver<DataplaneAnswer>),
+    /// Each diagnostic query reserves a slot for its answer, so the channel's capacity limits how many are in flight.
+    diagnostics_tx: mpsc::Sender<DataplaneAnswer>,
+    diagnostics_rx: mpsc::Receiver<DataplaneAnswer>,
     host_checks: JoinSet<DataplaneAnswer>,
+    /// `None` in dry-run mode.
     paths: Option<Paths>,
     path_queries: JoinSet<DataplaneAnswer>,
+    /// When the stream was opened.
     opened_at: Instant,
 }
 
 impl Queries {
     pub(super) fn new(dataplane: Arc<DataplaneQueries>, failover: &Failover) -> Self {
+        let (diagnostics_tx, diagnostics_rx) = mpsc::channel(MAX_DIAGNOSTICS);
         Self {
             dataplane,
             ejections: failover.ejections.clone(),
             checks_hosts: failover.silent_hosts.is_some(),
-            diagnostics: mpsc::channel(MAX_DIAGNOSTICS),
+            diagnostics_tx,
+            diagnostics_rx,
             host_checks: JoinSet::new(),
             paths: failover.paths.clone(),
             path_queries: JoinSet::new(),
@@ -50,13 +61,15 @@ impl Queries {
         }
     }
 
-    /// Starts a query. Returns its answer if that is known at once.
+    /// Starts a query. Returns its answer if that is known at once. Otherwise it comes from [`Self::next_answer`].
     pub(super) fn start(&mut self, query: DataplaneQuery) -> Option<DataplaneAnswer> {
         if let Some(check) = query.host_check {
             return self.start_host_check(query.query_id, check);
         }
         if let Some(report) = query.path_report {
-            if let Some(paths) = self.paths.as_ref().filter(|_| self.opened_at.elapsed() >= REPORT_DELAY) {
+            if let Some(paths) = &self.paths
+                && self.opened_at.elapsed() >= REPORT_DELAY
+            {
                 paths.report(report);
             }
             return Some(DataplaneAnswer { query_id: query.query_id, ..DataplaneAnswer::default() });
@@ -68,8 +81,9 @@ impl Queries {
             return Some(DataplaneAnswer { ejections: self.ejections.list(), ..self.empty_answer(query.query_id) });
         }
         // If too many queries are in flight, drop this one and let it time out.
-        let permit = self.diagnostics.0.clone().try_reserve_owned().ok()?;
-        let (dataplane, ejections) = (self.dataplane.clone(), self.ejections.clone());
+        let permit = self.diagnostics_tx.clone().try_reserve_owned().ok()?;
+        let dataplane = self.dataplane.clone();
+        let ejections = self.ejections.clone();
         spawn_blocking(move || permit.send(dataplane.answer_with_ejections(&query, &ejections)));
         None
     }
@@ -81,23 +95,28 @@ impl Queries {
                 biased;
                 Some(joined) = self.host_checks.join_next() => output_or_log("host check", joined),
                 Some(joined) = self.path_queries.join_next() => output_or_log("path query", joined),
-                Some(answer) = self.diagnostics.1.recv() => Some(answer),
+                Some(answer) = self.diagnostics_rx.recv() => Some(answer),
                 else => std::future::pending().await,
             };
+            // A task that panicked has been logged, and has no answer.
             if let Some(answer) = answer {
                 return answer;
             }
         }
     }
 
+    /// Returns an answer that has only the node's mode and applied revision.
     fn empty_answer(&self, query_id: u64) -> DataplaneAnswer {
-        let (mode, revision) = (self.dataplane.mode.to_owned(), self.dataplane.progress.borrow().applied);
+        let mode = self.dataplane.mode.to_owned();
+        let revision = self.dataplane.progress.borrow().applied;
         DataplaneAnswer { query_id, mode, revision, ..DataplaneAnswer::default() }
     }
 
+    /// Starts testing the paths that `query` names. Returns the answer at once if the test cannot run.
     fn start_path_query(&mut self, query_id: u64, query: PathQuery) -> Option<DataplaneAnswer> {
         let empty = self.empty_answer(query_id);
         let Some(paths) = self.paths.clone() else { return Some(empty) };
+        // `None` stands for a query that was refused, here or by the task that tests the paths.
         let answer = move |paths: Option<_>| {
             let error = if paths.is_some() { "" } else { "too many path queries are in flight" };
             DataplaneAnswer { paths, error: error.to_owned(), ..empty }
@@ -109,6 +128,8 @@ impl Queries {
         None
     }
 
+    /// Starts checking whether another host responds. Returns the answer at once if the check cannot run.
+    ///
     /// A check that does not run is answered as not conclusive, which still shows that this agent is alive.
     fn start_host_check(&mut self, query_id: u64, check: HostCheckQuery) -> Option<DataplaneAnswer> {
         let answer = move |result| DataplaneAnswer { query_id, host_check: Some(result), ..DataplaneAnswer::default() };

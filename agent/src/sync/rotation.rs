@@ -17,6 +17,7 @@ const AVOID_PERIOD: Duration = Duration::from_secs(10);
 /// How an attempt ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
+    /// The server was unreachable, or the stream broke or was closed.
     Failed,
     /// The server refused this node, so its certificate works.
     Rejected,
@@ -26,10 +27,15 @@ pub(super) enum Outcome {
 
 /// The position in the list of servers, and the backoff.
 pub(super) struct Rotation {
+    /// Where the search for the next server starts, modulo the number of servers.
     index: usize,
+    /// The delay after the next failure.
     backoff: Duration,
+    /// The number of consecutive failures that the node's certificate may have caused.
     failures: u32,
+    /// End of the [`FAILOVER_PERIOD`].
     failover_until: Instant,
+    /// End of the [`AVOID_PERIOD`].
     avoid_until: Instant,
 }
 
@@ -38,16 +44,19 @@ impl Rotation {
         Self { index, backoff: MIN_BACKOFF, failures: 0, failover_until: now, avoid_until: now }
     }
 
-    /// Returns the next server, or `None` if there are none.
+    /// Returns the next server in round-robin order, or `None` if there are none. During the [`AVOID_PERIOD`], silent
+    /// servers are passed over unless all are silent.
     pub(super) fn next<'a>(
         &mut self,
         servers: &'a [String],
         is_silent: impl Fn(&str) -> bool,
         now: Instant,
     ) -> Option<&'a String> {
-        let at = |offset: usize| (self.index + offset) % servers.len().max(1);
-        let usable = (0..servers.len()).map(at).find(|index| now >= self.avoid_until || !is_silent(&servers[*index]));
-        let index = usable.unwrap_or(at(0));
+        let avoids_silent = now < self.avoid_until;
+        let index_at = |offset: usize| (self.index + offset) % servers.len().max(1);
+        let mut candidates = (0..servers.len()).map(index_at);
+        let usable = candidates.find(|index| !avoids_silent || !is_silent(&servers[*index]));
+        let index = usable.unwrap_or(index_at(0));
         self.index = index + 1;
         servers.get(index)
     }
@@ -60,16 +69,22 @@ impl Rotation {
     /// Records the end of an attempt that took `lasted`. Returns the delay before the next one, without jitter.
     pub(super) fn on_end(&mut self, outcome: Outcome, lasted: Duration, now: Instant) -> Duration {
         if outcome == Outcome::Interrupted {
-            (self.failover_until, self.avoid_until) = (now + FAILOVER_PERIOD, now + AVOID_PERIOD);
+            self.failover_until = now + FAILOVER_PERIOD;
+            self.avoid_until = now + AVOID_PERIOD;
         }
         let starts_over = lasted > STABLE_AFTER || now < self.failover_until;
-        self.failures = if starts_over || outcome == Outcome::Rejected { 0 } else { self.failures.wrapping_add(1) };
+        if starts_over || outcome == Outcome::Rejected {
+            self.failures = 0;
+        } else {
+            self.failures = self.failures.wrapping_add(1);
+        }
         let delay = if starts_over { MIN_BACKOFF } else { self.backoff };
         self.backoff = (delay * 2).min(MAX_BACKOFF);
         if outcome == Outcome::Interrupted { Duration::ZERO } else { delay }
     }
 
-    /// Returns whether the last attempt was one failure too many.
+    /// Returns whether the node should try to get a new certificate with its join token, which it does after every
+    /// [`FAILURES_BEFORE_REJOIN`] consecutive failures.
     pub(super) fn should_rejoin(&self) -> bool {
         self.failures > 0 && self.failures.is_multiple_of(FAILURES_BEFORE_REJOIN)
     }

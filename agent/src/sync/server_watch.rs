@@ -1,4 +1,8 @@
 //! Notices that a server's host has died, or that the network is back, seconds before the connection would.
+//!
+//! A server counts as silent if host monitoring lists its host, or if it fails a *check*: an attempt to open a TCP
+//! connection to it, which gets no response within a time window. A check starts when the server misses an echo reply,
+//! or when this node suspects any host of being down.
 
 use crate::host_monitor::{ServerPing, SilentHosts};
 use fairlead_proto::host_check::connect_to_endpoints;
@@ -10,11 +14,14 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// Time limit for resolving a server's name, and how long the result is used.
+/// Time limit for resolving a server's name.
 const RESOLVE_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a server's resolved addresses are used.
 const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
 /// The shortest window of a check of the server.
 const CHECK_WINDOW: Duration = Duration::from_millis(400);
+/// The window of a check after a suspicion is at least this many round-trip times.
+const CHECK_WINDOW_ROUND_TRIPS: u32 = 3;
 /// The window of a check after a missed echo reply. The round-trip time is unknown, so it is longer.
 const PING_CHECK_WINDOW: Duration = Duration::from_millis(600);
 /// Minimum time between the start of a check of the server and one that a suspicion causes.
@@ -29,23 +36,34 @@ pub(super) enum Interruption {
     NetworkRestored,
 }
 
+/// The result of resolving a server's name.
+struct Resolved {
+    /// Empty if the lookup failed.
+    addresses: Vec<SocketAddr>,
+    at: Instant,
+}
+
 /// Follows what the agent knows about the network between it and the servers.
 pub(super) struct ServerWatch {
     /// `None` if host monitoring is off.
     silent_hosts: Option<SilentHosts>,
+    /// The last value seen in `silent_hosts`.
     silent: BTreeSet<IpAddr>,
+    /// The source of `interfaces`. `None` in dry-run mode.
     support: Option<watch::Receiver<FailoverSupport>>,
     /// The interfaces that have a carrier.
     interfaces: BTreeSet<String>,
-    /// The servers' addresses, and when they were resolved.
-    addresses: BTreeMap<String, (Vec<SocketAddr>, Instant)>,
+    /// The servers' addresses. Empty if host monitoring is off, so that no server is pinged or checked.
+    addresses: BTreeMap<String, Resolved>,
     /// The server in use, if there is another one to move to.
     current: Option<String>,
+    /// Sends echo requests to the current server.
     ping: Option<ServerPing>,
     /// The server that failed a check, until the next stream is accepted.
     failed: Option<String>,
     /// Resolves to whether the current server is silent.
     check: Option<BoxFuture<'static, bool>>,
+    /// The earliest time at which a suspicion may start a check.
     next_check: Instant,
 }
 
@@ -72,8 +90,8 @@ impl ServerWatch {
         }
         // During a failover the old addresses must do, because the resolver may have been on the dead host.
         let is_failover = !self.silent.is_empty() || self.failed.is_some();
-        self.addresses.retain(|server, (_, resolved)| {
-            servers.contains(server) && (is_failover || resolved.elapsed() < RESOLVE_INTERVAL)
+        self.addresses.retain(|server, resolved| {
+            servers.contains(server) && (is_failover || resolved.at.elapsed() < RESOLVE_INTERVAL)
         });
         let unknown = servers.iter().filter(|server| !self.addresses.contains_key(*server));
         let lookups = futures::future::join_all(unknown.cloned().map(lookup));
@@ -87,8 +105,9 @@ impl ServerWatch {
 
     /// Sets the server whose silence interrupts.
     pub(super) fn set_current(&mut self, server: Option<&str>) {
-        (self.current, self.check) = (server.map(str::to_owned), None);
-        let address = server.and_then(|server| self.addresses.get(server)?.0.first());
+        self.current = server.map(str::to_owned);
+        self.check = None;
+        let address = server.and_then(|server| self.addresses.get(server)?.addresses.first());
         self.ping = address.map(|address| ServerPing::new(address.ip()));
     }
 
@@ -101,19 +120,24 @@ impl ServerWatch {
     /// in a network that drops echo requests.
     pub(super) fn on_suspicion(&mut self, suspicion: &HostSuspicion) {
         if Instant::now() >= self.next_check {
-            self.start_check(CHECK_WINDOW.max(Duration::from_millis(suspicion.rtt_ms.into()) * 3));
+            let round_trip = Duration::from_millis(suspicion.rtt_ms.into());
+            self.start_check(CHECK_WINDOW.max(round_trip * CHECK_WINDOW_ROUND_TRIPS));
         }
     }
 
+    /// Starts a check of the current server, unless one is running. [`Self::interruption`] drives it.
     fn start_check(&mut self, window: Duration) {
-        let Some((addresses, _)) = self.current.as_ref().and_then(|server| self.addresses.get(server)) else { return };
+        let Some(server) = &self.current else { return };
+        let Some(resolved) = self.addresses.get(server) else { return };
         if self.check.is_some() {
             return;
         }
         self.next_check = Instant::now() + CHECK_INTERVAL;
-        let addresses = addresses.clone();
+        let addresses = resolved.addresses.clone();
         self.check = Some(Box::pin(async move {
-            let answer = connect_to_endpoints(&addresses, window, false).await;
+            // A refused connection also shows that the host is alive.
+            let until_accepted = false;
+            let answer = connect_to_endpoints(&addresses, window, until_accepted).await;
             answer.conclusive && !answer.host_responded
         }));
     }
@@ -134,16 +158,19 @@ impl ServerWatch {
                     if self.current.as_ref().is_some_and(|server| self.is_on(server, &fell_silent)) {
                         return Interruption::ServerSilent;
                     }
-                    if !old.is_subset(&self.silent) {
+                    let any_host_returned = !old.is_subset(&self.silent);
+                    if any_host_returned {
                         return Interruption::NetworkRestored;
                     }
                 }
                 support = next_value(&mut self.support) => {
                     let old = std::mem::replace(&mut self.interfaces, interface_names(&support));
-                    if !self.interfaces.is_subset(&old) {
+                    let any_interface_came_up = !self.interfaces.is_subset(&old);
+                    if any_interface_came_up {
                         return Interruption::NetworkRestored;
                     }
                 }
+                // One lost echo reply proves nothing, so it only starts a check. Without a ping, this arm is disabled.
                 Some(()) = async { self.ping.as_mut()?.missed_reply().await; Some(()) } => {
                     self.start_check(PING_CHECK_WINDOW);
                 }
@@ -155,17 +182,20 @@ impl ServerWatch {
         }
     }
 
+    /// Returns whether one of the addresses of `server` is among `hosts`.
     fn is_on(&self, server: &str, hosts: &BTreeSet<IpAddr>) -> bool {
-        let addresses = self.addresses.get(server).map(|(addresses, _)| addresses.as_slice()).unwrap_or_default();
-        addresses.iter().any(|address| hosts.contains(&address.ip()))
+        let Some(resolved) = self.addresses.get(server) else { return false };
+        resolved.addresses.iter().any(|address| hosts.contains(&address.ip()))
     }
 }
 
-async fn lookup(server: String) -> (String, (Vec<SocketAddr>, Instant)) {
+/// Resolves `server`, and returns its entry for [`ServerWatch::addresses`].
+async fn lookup(server: String) -> (String, Resolved) {
     let authority = server.split_once("://").map_or(server.as_str(), |(_, authority)| authority).to_owned();
     let found = tokio::time::timeout(RESOLVE_TIMEOUT, fairlead_proto::resolve::lookup(&authority)).await;
+    // A server without addresses is only not watched. Connecting to it reports the error.
     let addresses = found.ok().and_then(Result::ok).unwrap_or_default();
-    (server, (addresses, Instant::now()))
+    (server, Resolved { addresses, at: Instant::now() })
 }
 
 fn interface_names(support: &FailoverSupport) -> BTreeSet<String> {

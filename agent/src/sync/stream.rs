@@ -3,7 +3,7 @@
 use super::queries::Queries;
 use super::sender::StreamSender;
 use super::server_watch::{Interruption, ServerWatch, next_value};
-use super::{HELLO_TIMEOUT, MAX_PARTS, StreamEnd, SyncClient};
+use super::{HELLO_TIMEOUT, MAX_PARTS, StreamEnd, SyncClient, new_run_id};
 use crate::failover_timers::agent_stream::{CONNECT_TIMEOUT, OWNER_HEARTBEAT_INTERVAL};
 use crate::host::conditions::is_examined;
 use crate::server_link::LinkStream;
@@ -12,7 +12,7 @@ use fairlead_proto::tls::{SERVER_NAME, Transport};
 use fairlead_proto::v1::agent_message::Kind;
 use fairlead_proto::v1::node_sync_client::NodeSyncClient;
 use fairlead_proto::v1::{
-    FailoverSupport, Heartbeat, Hello, HostReport, NodeDelta, PodStatusReport, ServerMessage, server_message,
+    FailoverSupport, Heartbeat, Hello, HostReport, NodeDelta, PodStatusReport, ServerMessage, Welcome, server_message,
 };
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -26,6 +26,9 @@ use tonic::transport::{Channel, Endpoint};
 const OUTBOUND_CAPACITY: usize = 16;
 /// Maximum number of pods in one status report.
 const MAX_PODS_PER_REPORT: usize = 256;
+/// Limits of [`keepalive_interval`].
+const MIN_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
+const MAX_KEEPALIVE_INTERVAL: Duration = Duration::from_secs(3);
 
 /// The state of an open stream.
 struct Stream<'a> {
@@ -34,16 +37,35 @@ struct Stream<'a> {
     inbound: Streaming<ServerMessage>,
     sender: StreamSender,
     queries: Queries,
-    /// The parts of an incomplete update.
+    /// The parts received so far of an update that the server has split into several messages.
     parts: Vec<NodeDelta>,
-    /// A confirmation of the view that arrived between those parts.
+    /// The ID of a view confirmation that has not been passed on yet; see [`Stream::deliver_confirmation`].
     confirmed: Option<u64>,
-    /// `None` until the server is known to belong to the node's cluster.
+    /// The source of the failover tasks' messages, such as suspicions of other hosts. `None` until the first
+    /// [`Welcome`] shows that the server belongs to the node's cluster.
     link: Option<LinkStream>,
 }
 
+impl Stream<'_> {
+    /// Passes a view confirmation on to the failover tasks, once it is true of the shared view.
+    ///
+    /// A task that must not act on a stale view asks the server to confirm it. The answer means that the deltas before
+    /// it include every change that was committed before the request. It can arrive between the parts of an update,
+    /// which are not in the view until the last one has arrived, and is then held back.
+    fn deliver_confirmation(&mut self) {
+        let Some(link) = &self.link else { return };
+        if !self.parts.is_empty() {
+            return;
+        }
+        if let Some(id) = self.confirmed.take() {
+            link.confirm(id);
+        }
+    }
+}
+
 impl SyncClient {
-    /// Runs one stream. Returns `Ok` if the agent abandoned it.
+    /// Connects to `server` and runs one stream until it ends. Returns `Ok` if the agent abandoned it because of what
+    /// `watch` noticed.
     pub(super) async fn run_stream(
         &mut self,
         server: &str,
@@ -55,88 +77,120 @@ impl SyncClient {
             channel = connect(server, &transport, &self.greeting.hello) => channel?,
             interruption = watch.interruption() => return Ok(interruption),
         };
+
         let (outbound, messages) = mpsc::channel(OUTBOUND_CAPACITY);
+        // The address may have changed while there was no stream. An error means that nothing follows the address.
         if self.node_ip.has_changed().unwrap_or(false) {
             self.refresh_node_ip();
         }
+        // These tell the server which view the node has, so that it can send only what has changed since.
         let (have, digest) = self.shared.revision_and_digest();
         let hello = Hello { cluster_id: self.cluster.cluster_id.clone(), have, digest, ..self.greeting.hello.clone() };
+        // The Hello is queued before the call, because the server responds only after it has read it.
         let mut sender = StreamSender::new(outbound);
         sender.send(Kind::Hello(hello)).await?;
         let mut client = NodeSyncClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
         let inbound = tokio::select! {
-            response = tokio::time::timeout(HELLO_TIMEOUT, client.sync(ReceiverStream::new(messages))) => {
-                response.map_err(|_| StreamEnd::Mute)??.into_inner()
-            }
-            () = watch.server_silent() => return Ok(Interruption::ServerSilent),
-        };
+                   response = tokio::time::timeout(HELLO_TIMEOUT, client.sync(ReceiverStream::new(messages))) => {
+                       let Ok(response) = response else { return Err(StreamEnd::Mute) };
+        response?.into_inner()
+                   }
+                   () = watch.server_silent() => return Ok(Interruption::ServerSilent),
+               };
+
+        // This server may not have received what was sent on earlier streams, so every report is due again.
         self.pod_reports.resend_all();
         self.workload_report.resend();
         self.channel.send_replace(Some(channel));
         self.progress.mark_changed();
         self.host.mark_changed();
+
         let queries = Queries::new(self.dataplane.clone(), &self.failover);
-        self.serve(Stream { server, watch, inbound, sender, queries, parts: Vec::new(), confirmed: None, link: None })
-            .await
+        let stream = Stream { server, watch, inbound, sender, queries, parts: Vec::new(), confirmed: None, link: None };
+        self.serve(stream).await
     }
 
-    /// Leaving the only server would gain nothing, and would lose a stream that survives a short outage.
+    /// Makes `watch` interrupt the stream if `server` falls silent, provided that there is another server. Leaving the
+    /// only one would gain nothing, and would lose a stream that survives a short outage.
     fn watch_server(&self, server: &str, watch: &mut ServerWatch) {
         let has_others = self.known_servers().len() > 1;
-        watch.set_current(Some(server).filter(|_| has_others));
+        let watched = if has_others { Some(server) } else { None };
+        watch.set_current(watched);
     }
 
+    /// Exchanges messages on an open stream until it ends. Returns as [`Self::run_stream`] does.
     async fn serve(&mut self, mut stream: Stream<'_>) -> Result<Interruption, StreamEnd> {
+        // Whether this node announces any LoadBalancer address, which sets the rate of its heartbeats.
         let mut owns_addresses = self.failover.link.owns_addresses();
         let mut heartbeat = self.heartbeats(*owns_addresses.borrow_and_update());
         loop {
-            // A node that is leaving must not renew its lease.
+            // A node that has told the server that it is leaving must not renew its lease.
             let is_leaving = stream.link.as_ref().is_some_and(LinkStream::is_leaving);
             tokio::select! {
                 message = stream.inbound.message() => {
                     let Some(message) = message? else { return Err(StreamEnd::Closed) };
                     self.on_message(message, &mut stream).await?;
                 }
+                // The reconcile loop has programmed the kernel, or has failed to.
                 changed = self.progress.changed() => {
+                    // An error means that the loop has stopped, so nothing can be acknowledged any more.
                     changed.map_err(|_| StreamEnd::Closed)?;
                     let progress = self.progress.borrow_and_update().clone();
                     stream.sender.acknowledge(&progress).await?;
                 }
+
+                // Heartbeats renew the node's lease.
                 _ = heartbeat.tick(), if !is_leaving => {
                     let applied = self.progress.borrow().applied;
                     let certificate_ends_s = self.certificate.expiry_seconds();
                     stream.sender.send(Kind::Heartbeat(Heartbeat { applied, certificate_ends_s })).await?;
                 }
                 Ok(()) = owns_addresses.changed() => heartbeat = self.heartbeats(*owns_addresses.borrow_and_update()),
+
+                // The probes have new results for pods.
                 () = self.pod_reports.changed() => {
                     let pods = self.pod_reports.take_unsent(MAX_PODS_PER_REPORT);
                     if !pods.is_empty() {
                         stream.sender.send(Kind::PodStatus(PodStatusReport { pods })).await?;
                     }
                 }
+                // The node registers its address in the Hello, so a new address needs a new stream.
                 Ok(()) = self.node_ip.changed() => {
                     self.refresh_node_ip();
                     return Err(StreamEnd::AddressChanged);
                 }
+                // The host's conditions have changed.
                 Ok(()) = self.host.changed() => self.report_host(&mut stream.sender).await?,
+                // What the node can announce is a part of the host report, so this triggers the arm above.
                 _ = next_value(&mut self.failover.support) => self.host.mark_changed(),
+                // A query from the server has finished in the background.
                 answer = stream.queries.next_answer() => stream.sender.send(Kind::Dataplane(answer)).await?,
+                // The reconcile loop has repaired drift.
                 () = self.dataplane.drifts.changed() => self.report_drift(&mut stream.sender).await?,
-                () = self.workload_report.changed() => if let Some(report) = self.workload_report.take_unsent() {
-                    stream.sender.send(Kind::Workloads(report)).await?;
-                },
+                // The workloads that were discovered on this host have changed.
+                () = self.workload_report.changed() => {
+                    if let Some(report) = self.workload_report.take_unsent() {
+                        stream.sender.send(Kind::Workloads(report)).await?;
+                    }
+                }
+
+                // A failover task has a message for the server.
                 message = next_from_link(&mut stream.link) => {
+                    // The host that it suspects of being down may be this server's own.
                     if let Kind::Suspicion(suspicion) = &message {
                         stream.watch.on_suspicion(suspicion);
                     }
                     stream.sender.send(message).await?;
                 }
+                // The server's host has stopped responding. The connection would take seconds longer to fail.
                 () = stream.watch.server_silent() => return Ok(Interruption::ServerSilent),
             }
         }
     }
 
     /// Returns the schedule of heartbeats. The first is due at once.
+    ///
+    /// A node that announces LoadBalancer addresses uses [`OWNER_HEARTBEAT_INTERVAL`] instead of `--renew-seconds`.
     fn heartbeats(&self, owns_addresses: bool) -> Interval {
         let renew_interval = Duration::from_secs(self.greeting.hello.renew_seconds.max(1).into());
         let period = if owns_addresses { OWNER_HEARTBEAT_INTERVAL } else { renew_interval };
@@ -145,27 +199,26 @@ impl SyncClient {
         interval
     }
 
+    /// Acts on one message from the server. An error ends the stream.
     async fn on_message(&mut self, message: ServerMessage, stream: &mut Stream<'_>) -> Result<(), StreamEnd> {
         match message.kind {
             Some(server_message::Kind::Welcome(welcome)) => {
                 self.on_welcome(&welcome).await?;
                 self.watch_server(stream.server, stream.watch);
-                if stream.link.is_some() {
-                    tracing::info!(members = ?welcome.servers, "the cluster's members changed");
+                // The first Welcome completes the connection. The server sends another when the members change.
+                if stream.link.is_none() {
+                    self.on_connected(&welcome, stream);
                 } else {
-                    metrics::gauge!("fairlead_agent_connected").set(1.0);
-                    self.status.set_server(Some(stream.server.to_owned()));
-                    let server = stream.server;
-                    tracing::info!(server, name = welcome.server, cluster = welcome.cluster_id, "connected");
-                    stream.watch.on_connected();
-                    stream.link = Some(self.failover.link.open_stream());
+                    tracing::info!(members = ?welcome.servers, "the cluster's members changed");
                 }
             }
             Some(server_message::Kind::Delta(delta)) => {
+                // A large update comes in parts, which are applied together.
                 let is_last = !delta.more;
                 stream.parts.push(delta);
                 if is_last {
-                    self.apply_update(std::mem::take(&mut stream.parts), &mut stream.sender).await?;
+                    let parts = std::mem::take(&mut stream.parts);
+                    self.apply_update(parts, &mut stream.sender).await?;
                 } else if stream.parts.len() > MAX_PARTS {
                     return Err(StreamEnd::Endless);
                 }
@@ -180,23 +233,35 @@ impl SyncClient {
             // Ignore message kinds added by newer servers.
             None => {}
         }
-        if let Some(link) = &stream.link
-            && let Some(id) = stream.confirmed.take_if(|_| stream.parts.is_empty())
-        {
-            link.confirm(id);
-        }
+        // This message may have been a confirmation, or the last part of an update that held one back.
+        stream.deliver_confirmation();
         Ok(())
     }
 
+    /// Reports that the node is connected, and lets the failover tasks use the stream.
+    fn on_connected(&self, welcome: &Welcome, stream: &mut Stream<'_>) {
+        let server = stream.server;
+        metrics::gauge!("fairlead_agent_connected").set(1.0);
+        self.status.set_server(Some(server.to_owned()));
+        tracing::info!(server, name = welcome.server, cluster = welcome.cluster_id, "connected");
+        stream.watch.on_connected();
+        stream.link = Some(self.failover.link.open_stream());
+    }
+
+    /// Sends the host's conditions, together with what the node can do for failover.
     async fn report_host(&mut self, sender: &mut StreamSender) -> Result<(), StreamEnd> {
         let host_checks = self.failover.silent_hosts.is_some();
         let failover = (self.failover.support.as_mut())
             .map(|support| FailoverSupport { host_checks, ..support.borrow_and_update().clone() });
         let report = HostReport { failover, ..self.host.borrow_and_update().clone() };
-        // Until the host has been examined, the servers keep the last run's report.
-        if is_examined(&report) { sender.send(Kind::Host(report)).await } else { Ok(()) }
+        if !is_examined(&report) {
+            // Until the host has been examined, the servers keep the last run's report.
+            return Ok(());
+        }
+        sender.send(Kind::Host(report)).await
     }
 
+    /// Sends the pending report of repaired drift. If the stream has closed, the report is kept for the next one.
     async fn report_drift(&self, sender: &mut StreamSender) -> Result<(), StreamEnd> {
         let Some(report) = self.dataplane.drifts.take() else {
             return Ok(());
@@ -210,20 +275,25 @@ impl SyncClient {
 
     /// Updates the [`Hello`] with the node's current address.
     fn refresh_node_ip(&mut self) {
-        let (new, hello) = (*self.node_ip.borrow_and_update(), &mut self.greeting.hello);
-        let Some(old) = hello.node_ips.first_mut().map(|ip| std::mem::replace(ip, new.to_string())) else { return };
-        // A copy of a running VM starts with the original's run ID, and differs from it only once it has its own address.
-        if old != new.to_string() {
-            hello.run = format!("{:016x}", rand::random::<u64>());
+        let new_ip = *self.node_ip.borrow_and_update();
+        let hello = &mut self.greeting.hello;
+        let Some(primary_ip) = hello.node_ips.first_mut() else { return };
+        let old_ip = std::mem::replace(primary_ip, new_ip.to_string());
+        // The run ID tells the servers whether two streams come from the same agent. A copy of a running VM starts with
+        // the original's, and can tell that it differs only once it has its own address.
+        if old_ip != new_ip.to_string() {
+            hello.run = new_run_id();
         }
-        if let Some(metrics) =
-            hello.metrics_address.parse::<SocketAddr>().ok().filter(|address| address.ip().to_string() == old)
+        // The metrics address follows if it was on the old address. It is empty if the node advertises none.
+        if let Ok(metrics) = hello.metrics_address.parse::<SocketAddr>()
+            && metrics.ip().to_string() == old_ip
         {
-            hello.metrics_address = SocketAddr::new(new, metrics.port()).to_string();
+            hello.metrics_address = SocketAddr::new(new_ip, metrics.port()).to_string();
         }
     }
 }
 
+/// Waits for a message from a failover task. Never completes before the link is open.
 async fn next_from_link(link: &mut Option<LinkStream>) -> Kind {
     match link {
         Some(link) => link.next().await,
@@ -234,11 +304,14 @@ async fn next_from_link(link: &mut Option<LinkStream>) -> Kind {
 /// Returns the HTTP/2 keepalive interval, which is also the keepalive timeout. It is short because a node connected to
 /// a dead server receives no changes, and its lease soon expires.
 fn keepalive_interval(hello: &Hello) -> Duration {
-    Duration::from_secs(u64::from(hello.grace_seconds / 2).clamp(2, 3))
+    let half_of_grace = Duration::from_secs(u64::from(hello.grace_seconds / 2));
+    half_of_grace.clamp(MIN_KEEPALIVE_INTERVAL, MAX_KEEPALIVE_INTERVAL)
 }
 
+/// Opens an HTTP/2 connection to `server`, which is `host:port` with an optional scheme.
 async fn connect(server: &str, transport: &Transport, hello: &Hello) -> Result<Channel, StreamEnd> {
     let authority = server.split_once("://").map_or(server, |(_, authority)| authority);
+    // The scheme is always `http`, because `transport` adds TLS itself.
     let uri = format!("http://{authority}");
     let keepalive = keepalive_interval(hello);
     let endpoint = Endpoint::from_shared(uri)?

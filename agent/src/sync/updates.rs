@@ -8,6 +8,7 @@ impl SyncClient {
     /// Checks that the server belongs to the node's cluster, and adopts and saves the cluster's settings and members.
     pub(super) async fn on_welcome(&mut self, welcome: &Welcome) -> Result<(), StreamEnd> {
         let ours = &self.cluster.cluster_id;
+        // A node that has never been welcomed has no cluster ID, and accepts any.
         if !ours.is_empty() && *ours != welcome.cluster_id {
             return Err(StreamEnd::OtherCluster { ours: ours.clone(), theirs: welcome.cluster_id.clone() });
         }
@@ -16,13 +17,15 @@ impl SyncClient {
         if self.cluster != cluster {
             self.cluster = cluster;
             self.shared.set_cluster(cluster_facts(&self.greeting.servers, &self.cluster));
+            // Only the settings have changed, so there are no deltas to save.
             self.saver.save(&self.cluster, Vec::new()).await;
         }
         self.certificate.set_servers(merge_servers(&self.greeting.servers, &self.cluster.servers));
         Ok(())
     }
 
-    /// Applies a complete update to the view, saves it, and only then publishes it.
+    /// Applies all `parts` of an update to the view, saves them, and publishes the result to the reconcile loop.
+    /// `sender` acknowledges the update once the kernel has it; [`super::sender`] describes that protocol.
     pub(super) async fn apply_update(
         &mut self,
         mut parts: Vec<NodeDelta>,
@@ -30,9 +33,12 @@ impl SyncClient {
     ) -> Result<(), StreamEnd> {
         sender.start_spans(&mut parts, &self.greeting.hello.node_name);
         self.shared.apply_update(&parts)?;
+        // Saving comes before publishing, so that a restart cannot roll the kernel back to an older view.
         self.saver.save(&self.cluster, parts).await;
-        sender.pending_ack = Some(self.shared.publish());
-        sender.reported_failure = None;
+        let version = self.shared.publish();
+        sender.expect_version(version);
+        // The current progress may already call for an answer, such as a failure that persists. Otherwise the stream
+        // acknowledges when the progress changes.
         let progress = self.progress.borrow().clone();
         sender.acknowledge(&progress).await
     }
