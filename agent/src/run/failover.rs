@@ -13,6 +13,7 @@ use tokio_util::sync::CancellationToken;
 
 /// The routing tables that the kernel itself uses: unspecified, compat, default, main and local.
 const RESERVED_TABLES: [u32; 5] = [0, 252, 253, 254, 255];
+/// The valid values of `--announce-rate`, in packets per second.
 const ANNOUNCE_RATES: RangeInclusive<u32> = 5..=10_000;
 
 /// Starts the tasks, except in dry-run mode, and returns their connections to the sync stream.
@@ -36,6 +37,7 @@ pub(super) fn start(
     if *mode == "dry-run" {
         return failover;
     }
+
     let context = outlier::Context {
         mode,
         namespace: namespace.clone(),
@@ -44,6 +46,7 @@ pub(super) fn start(
         ejections: failover.ejections.clone(),
     };
     outlier::start_with(context, inventory.clone(), tasks, cancel);
+
     let context = announce::Context {
         node_name: config.node_name.clone(),
         mode,
@@ -62,6 +65,7 @@ pub(super) fn start(
     };
     let (support, addresses) = announce::start_with(context, announce_options, tasks, cancel);
     failover.support = Some(support);
+
     let context = path::Context {
         facts: dataplane.facts.clone(),
         namespace: namespace.clone(),
@@ -74,9 +78,11 @@ pub(super) fn start(
         is_enabled: options.probe_paths,
     };
     failover.paths = Some(path::start(context, tasks, cancel));
+
     // A node in a namespace of its own is not a host that other nodes could check.
     if options.monitor_hosts && namespace.is_none() {
-        let (node_name, link) = (config.node_name.clone(), failover.link.clone());
+        let node_name = config.node_name.clone();
+        let link = failover.link.clone();
         failover.silent_hosts =
             host_monitor::start_with_conditions(node_name, shared.clone(), link, conditions.clone(), tasks, cancel);
     }

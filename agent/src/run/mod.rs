@@ -1,53 +1,37 @@
 //! Starts the agent's tasks and connects them, and removes what an agent installed.
+//!
+//! This file checks the configuration, loads the saved state and selects the data plane. `startup` then starts the
+//! tasks.
 
 mod failover;
 pub mod modes;
 mod pod_network;
+mod startup;
 mod workloads;
 
 use crate::config::{Config, DnsListen, Mode, RunOptions};
-use crate::diagnostics::inspect::{Inspector, WithInventory};
-use crate::diagnostics::queries::DataplaneQueries;
 use crate::dns::{self, NodeDns};
 use crate::error::{AgentError, run_blocking};
-use crate::health::HealthChecks;
-use crate::host::{DnsAddress, Host};
-use crate::kernel::Kernel;
 use crate::kernel::capabilities;
 use crate::kernel::dry_run::DryRun;
-use crate::kernel::keeper::{self, Inventory};
+use crate::kernel::keeper;
 use crate::kernel::linux::{Iptables, Ipvs, Nftables};
 use crate::kernel::prefix_history::PrefixHistory;
-use crate::plan::{ChainNames, HostFacts, IptablesPlane, IpvsPlane, NftablesPlane, NodeFacts, Plane};
-use crate::probe::ProbeController;
-use crate::reconcile::Reconciler;
-use crate::reconcile::consistent_read::KernelReader;
-use crate::reconcile::drift_reports::DriftReports;
-use crate::reconcile::status::Progress;
+use crate::plan::{ChainNames, HostFacts, IptablesPlane, IpvsPlane, NftablesPlane, NodeFacts};
 use crate::sync::certificate::NodeCertificate;
-use crate::sync::{Greeting, SyncClient};
-use crate::view::shared::{ClusterFacts, SharedView};
 use crate::view::store;
-use crate::view::store::{SavedState, ViewStore};
-use crate::workload::systemd::Bus;
-use crate::{announce, host, shutdown, sync};
+use crate::view::store::ViewStore;
+use crate::{announce, host, sync};
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::tasks::Tasks;
-use fairlead_proto::v1::Hello;
 use fairlead_proto::view::NodeView;
 use futures::future::BoxFuture;
-use std::net::{IpAddr, SocketAddr};
-use std::path::{Path, PathBuf};
+use startup::{StartedDns, Startup};
+use std::net::IpAddr;
+use std::path::Path;
 use std::sync::Arc;
-use std::time::Duration;
 use tokio::net::UdpSocket;
-use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
-
-/// Time that tasks get to finish at shutdown.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
-/// Capacity of the queue of read requests to the reconcile loop.
-const READ_REQUEST_CAPACITY: usize = 4;
 
 /// Runs an agent until `cancel` is cancelled. Its rules stay in the kernel afterwards.
 ///
@@ -76,14 +60,17 @@ pub fn run_with(
     Box::pin(start(config, options, cancel))
 }
 
+/// Prepares everything that does not depend on the data plane, and then runs the agent with the selected one.
 async fn start(config: Config, options: RunOptions, cancel: CancellationToken) -> Result<(), AgentError> {
     let names = ChainNames::new(&config.chain_prefix)?;
     validate_config(&config)?;
     failover::validate_export_table(options.export_table)?;
     failover::validate_announce_rate(options.announce_rate)?;
+    // A deliberate bug, which tests switch on to show that they detect it.
     if mutant::is_on(Mutant::FlushOnStart) {
         mutant::flush();
     }
+
     let mode = modes::resolve(config.mode, config.netns.clone()).await?;
     let (store, loaded) = ViewStore::open(&config.state_dir)?;
     let certificate = Arc::new(NodeCertificate::open(&config)?);
@@ -91,14 +78,16 @@ async fn start(config: Config, options: RunOptions, cancel: CancellationToken) -
     let mut tasks = Tasks::new(cancel.clone());
     // DNS starts first, because the host may need it to resolve the servers' names.
     let dns = start_dns(&config, &options, mode, &certificate, &mut tasks, &cancel).await?;
+
     let node_ip = resolve_node_ip(&config, &loaded.view).await?;
-    let namespace = config.netns.clone().filter(|_| mode != Mode::DryRun);
+    let namespace = if mode == Mode::DryRun { None } else { config.netns.clone() };
     let cluster = sync::cluster_facts(&config.servers, &loaded.cluster);
+    let local_cidrs = if config.cluster_cidrs.is_empty() { &config.pod_cidrs } else { &config.cluster_cidrs };
     let facts = NodeFacts {
         node_name: config.node_name.clone(),
         node_ips: std::iter::once(node_ip).chain(config.other_node_ip).collect(),
         names: names.clone(),
-        local_cidrs: if config.cluster_cidrs.is_empty() { &config.pod_cidrs } else { &config.cluster_cidrs }.clone(),
+        local_cidrs: local_cidrs.clone(),
         service_cidrs: cluster.service_cidrs,
         servers: cluster.servers,
         masquerade_all: config.masquerade_all,
@@ -123,137 +112,28 @@ async fn start(config: Config, options: RunOptions, cancel: CancellationToken) -
         Mode::Nftables => startup.serve::<NftablesPlane>(Arc::new(Nftables::new(namespace))).await,
         Mode::Ipvs => {
             let kernel = Arc::new(Ipvs::new(namespace.clone()));
-            let (ipvs, state_dir) = (kernel.clone(), startup.config.state_dir.clone());
+            let ipvs = kernel.clone();
+            let state_dir = startup.config.state_dir.clone();
             let prepare = move || {
+                // The old values are recorded first, so that `cleanup` can restore them.
                 host::record_ipvs_sysctls(namespace.as_deref(), &state_dir);
                 Ok(ipvs.prepare()?)
             };
             run_blocking(prepare).await?;
             startup.serve::<IpvsPlane>(kernel).await
         }
-        _ => {
+        // `resolve` never returns `Auto`.
+        Mode::Iptables | Mode::Auto => {
             let kernel = Arc::new(Iptables::new(names.clone()).in_namespace(namespace));
-            let (iptables, had_view) = (kernel.clone(), startup.loaded.view.revision > 0);
+            let iptables = kernel.clone();
+            let had_view = startup.loaded.view.revision > 0;
             run_blocking(move || modes::check_owner(iptables.as_ref(), &names, had_view)).await?;
             startup.serve::<IptablesPlane>(kernel).await
         }
     }
 }
 
-/// Everything needed to start the agent's tasks, except the kernel backend.
-struct Startup {
-    config: Config,
-    options: RunOptions,
-    store: ViewStore,
-    loaded: SavedState,
-    facts: NodeFacts,
-    node_ip: IpAddr,
-    namespace: Option<PathBuf>,
-    certificate: Arc<NodeCertificate>,
-    dns: StartedDns,
-    tasks: Tasks,
-    cancel: CancellationToken,
-}
-
-impl Startup {
-    async fn serve<P: Plane>(self, kernel: Arc<dyn Kernel<P>>) -> Result<(), AgentError> {
-        let Self { config, options, store, loaded, facts, node_ip, namespace, certificate, dns, mut tasks, cancel } =
-            self;
-        let (mode, names) = (kernel.mode(), facts.names.clone());
-        let prefix_history = record_chain_prefix(&config, &names, mode);
-        let status = config.standing.clone();
-        tracing::info!(node = config.node_name, mode, %node_ip, revision = loaded.view.revision, "starting agent");
-        let shared = Arc::new(SharedView::new(loaded.view, ClusterFacts::from(&facts)));
-        let (progress, progress_rx) = watch::channel(Progress::default());
-        status.set_dataplane(mode, progress_rx.clone());
-        let (read_tx, read_rx) = mpsc::channel(READ_REQUEST_CAPACITY);
-        let drift_reports: Arc<DriftReports> = Arc::default();
-        let reader = KernelReader { kernel: kernel.clone(), asks: read_tx };
-        let inventory = Inventory::default();
-        let inspect = WithInventory {
-            data_plane: Inspector { reader, facts: facts.clone() },
-            inventory: inventory.clone(),
-            namespace: namespace.clone(),
-        };
-        let dataplane = Arc::new(DataplaneQueries {
-            mode,
-            inspect: Box::new(inspect),
-            drifts: drift_reports.clone(),
-            facts: facts.clone(),
-            shared: shared.clone(),
-            namespace: namespace.clone(),
-            progress: progress_rx.clone(),
-        });
-        let greeting = build_greeting(&config, mode, node_ip);
-        let host_options = host_options(&config, &options, mode == "ipvs", &inventory);
-        let host = match mode {
-            "dry-run" => Host::unmanaged(node_ip),
-            _ => Host::start(host_options, &config.servers, node_ip, &mut tasks, &cancel).await?,
-        };
-        tasks.spawn_infallible("hangs", host::hangs::report(host.reporter(), cancel.clone()));
-        pod_network::start(&config, &options, &shared, &host, &inventory, &mut tasks, &cancel).await;
-        shared.set_dns_address(dns.listener);
-        if let Some(address) = dns.node_local {
-            let address = address.with_inventory(inventory.clone());
-            tasks.spawn_infallible("dns address", address.maintain(Some(host.reporter()), cancel.clone()));
-        }
-        let failover =
-            failover::start(&config, &options, &dataplane, &host.reporter(), &inventory, &mut tasks, &cancel);
-        let (link, ejections) = (failover.link.clone(), failover.ejections.clone());
-        let sync =
-            SyncClient::from_parts(greeting, certificate.clone(), shared.clone(), dataplane, store, loaded.cluster)
-                .with_status(status.clone());
-        let sync = sync.with_host(host.node_ip.clone(), host.report).with_failover(failover);
-        let (health_view, node_name) = (shared.clone(), facts.node_name.clone());
-        let (sync, local_workloads, probe_link) =
-            workloads::start(sync, &config, &shared, host.published, &mut tasks, &cancel)?;
-        let bus = config.workloads.as_ref().map_or(Bus::Off, |settings| settings.systemd.clone());
-        tasks.spawn_infallible("shutdown", shutdown::run(options.stop.clone(), bus.clone(), link, cancel.clone()));
-        let probes = ProbeController::from_parts(shared.clone(), sync.pod_reports(), node_ip, local_workloads, bus)
-            .with_node_ip_updates(host.node_ip)
-            .with_workloads(probe_link);
-        let reconcile = Reconciler::new(shared, kernel, facts, progress)
-            .with_diagnostics(read_rx, drift_reports)
-            .with_ejections(ejections.clone())
-            .with_resets(crate::reset::start(mode, namespace.clone(), &mut tasks, &cancel))
-            .with_status(status);
-        tasks.spawn_on_thread("reconcile", reconcile.with_host(host.controller).run(cancel.clone()));
-        tasks.spawn_infallible("sync", sync.run(cancel.clone()));
-        tasks.spawn_infallible("certificate", certificate.run(cancel.clone()));
-        tasks.spawn_infallible("probe", probes.run(namespace.clone(), cancel.clone()));
-        let checks = HealthChecks::new(health_view, node_name, progress_rx.clone(), namespace.clone());
-        tasks.spawn_infallible("health", checks.with_failing_locally(ejections.failing_locally()).run(cancel.clone()));
-        tasks.spawn_infallible(
-            "switch",
-            modes::clean_previous_modes(mode, namespace, names, prefix_history, progress_rx, cancel.clone()),
-        );
-        config.opened.iter().for_each(|opened| opened.notify_one());
-        let result = tasks.wait().await;
-        tasks.drain(SHUTDOWN_TIMEOUT).await;
-        Ok(result?)
-    }
-}
-
-/// Adds the current chain prefix to those that earlier runs used, and returns them.
-fn record_chain_prefix(config: &Config, names: &ChainNames, mode: &str) -> PrefixHistory {
-    let prefix_history = PrefixHistory::read(&config.state_dir, names);
-    if mode != "dry-run"
-        && let Err(error) = prefix_history.save()
-    {
-        tracing::warn!(%error, "failed to record the chain prefix; these chains will be left behind if --chain-prefix changes");
-    }
-    prefix_history
-}
-
-/// What the other tasks need to know about the DNS server.
-#[derive(Default)]
-struct StartedDns {
-    /// The address at which clients reach it.
-    listener: Option<SocketAddr>,
-    /// The node-local address, if it has to be maintained.
-    node_local: Option<DnsAddress>,
-}
-
+/// Starts the node's DNS server and prepares its node-local address, if they are configured.
 async fn start_dns(
     config: &Config,
     options: &RunOptions,
@@ -267,8 +147,11 @@ async fn start_dns(
     };
     let server = NodeDns::open(config, &options, certificate.clone()).await?;
     let listener = server.as_ref().map(|server| server.address);
-    server.into_iter().for_each(|server| tasks.spawn("dns", server.serve_on_thread(cancel.clone())));
-    Ok(StartedDns { listener, node_local: dns::prepare_address(options.listen, config.netns.clone(), mode).await })
+    if let Some(server) = server {
+        tasks.spawn("dns", server.serve_on_thread(cancel.clone()));
+    }
+    let node_local = dns::prepare_address(options.listen, config.netns.clone(), mode).await;
+    Ok(StartedDns { listener, node_local })
 }
 
 /// Answers at the node-local DNS address whenever the agent with this configuration does not, until cancelled. It must
@@ -283,7 +166,10 @@ pub async fn run_dns_standby(config: Config, options: RunOptions, cancel: Cancel
         return dns::standby::run(&config, &options, mode, cancel).await;
     }
     tracing::warn!("the agent does not serve the node-local DNS address, so the standby has nothing to do");
-    config.opened.iter().for_each(|opened| opened.notify_one());
+    // It still reports that it has started, and runs until it is stopped.
+    if let Some(opened) = &config.opened {
+        opened.notify_one();
+    }
     cancel.cancelled().await;
     Ok(())
 }
@@ -379,51 +265,6 @@ async fn detect_source_address(servers: &[String]) -> Result<IpAddr, AgentError>
     )))
 }
 
-/// Returns the address at which other hosts reach a listener. A wildcard address is replaced by `node_ip`. The result
-/// is empty if the listener is reachable only from this host.
-fn advertised_address(listen_address: SocketAddr, node_ip: IpAddr) -> String {
-    match listen_address.ip() {
-        ip if ip.is_loopback() && !node_ip.is_loopback() => String::new(),
-        ip if ip.is_unspecified() => SocketAddr::new(node_ip, listen_address.port()).to_string(),
-        _ => listen_address.to_string(),
-    }
-}
-
-fn build_greeting(config: &Config, mode: &str, node_ip: IpAddr) -> Greeting {
-    let hello = Hello {
-        node_name: config.node_name.clone(),
-        mode: mode.to_owned(),
-        version: env!("CARGO_PKG_VERSION").to_owned(),
-        commit: fairlead_proto::build_info::commit().to_owned(),
-        node_ips: std::iter::once(node_ip).chain(config.other_node_ip).map(|ip| ip.to_string()).collect(),
-        renew_seconds: config.renew_seconds,
-        grace_seconds: config.grace_seconds,
-        labels: config.labels.clone().into_iter().collect(),
-        pod_cidr: config.pod_cidrs.first().map(ToString::to_string).unwrap_or_default(),
-        other_pod_cidr: config.pod_cidrs.get(1).map(ToString::to_string).unwrap_or_default(),
-        probes_pods: true,
-        run: format!("{:016x}", rand::random::<u64>()),
-        metrics_address: config.metrics.map(|address| advertised_address(address, node_ip)).unwrap_or_default(),
-        ..Hello::default()
-    };
-    Greeting { hello, servers: config.servers.clone() }
-}
-
-fn host_options(config: &Config, options: &RunOptions, is_ipvs: bool, inventory: &Inventory) -> host::Options {
-    host::Options {
-        namespace: config.netns.clone(),
-        state_dir: config.state_dir.clone(),
-        chain_prefix: config.chain_prefix.clone(),
-        manage_firewall: options.manage_firewall,
-        manage_network: options.manage_network,
-        is_ipvs,
-        routes_pods: is_ipvs && !(config.pod_cidrs.is_empty() && config.cluster_cidrs.is_empty()),
-        follows_node_ip: config.node_ip.is_none() && config.netns.is_none(),
-        other_node_ip: config.other_node_ip,
-        inventory: inventory.clone(),
-    }
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -439,23 +280,6 @@ mod tests {
         let node = NodeItem { name: "n".into(), addresses: vec!["192.0.2.9".into()], ..NodeItem::default() };
         view.fold(&NodeDelta { to: 1, upsert_nodes: vec![node], ..NodeDelta::default() }).unwrap();
         assert_eq!(resolve_node_ip(&config, &view).await.unwrap(), IpAddr::from([192, 0, 2, 9]));
-    }
-
-    #[test]
-    fn advertises_reachable_metrics_address() {
-        for (listen_address, node, expected) in [
-            ("0.0.0.0:7491", "10.0.0.21", "10.0.0.21:7491"),
-            ("[::]:7491", "2001:db8::1", "[2001:db8::1]:7491"),
-            ("10.0.9.21:7491", "10.0.0.21", "10.0.9.21:7491"),
-            ("127.0.0.1:7491", "10.0.0.21", ""),
-            ("127.0.0.1:7491", "127.0.0.1", "127.0.0.1:7491"),
-        ] {
-            assert_eq!(
-                advertised_address(listen_address.parse().unwrap(), node.parse().unwrap()),
-                expected,
-                "{listen_address} {node}"
-            );
-        }
     }
 
     #[tokio::test]

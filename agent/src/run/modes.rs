@@ -23,6 +23,16 @@ use tokio_util::sync::CancellationToken;
 const HANDSHAKE_GRACE: Duration = Duration::from_secs(3);
 /// Interval between listings of IPVS connections while they drain.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before a failed step of that draining is retried.
+const DRAIN_RETRY_DELAY: Duration = Duration::from_secs(30);
+
+/// What [`clean_unused_chains`] does with the chains that iptables mode would use: those with the current prefix, in
+/// the host's default iptables variant.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum CurrentChains {
+    Skip,
+    Remove,
+}
 
 /// Resolves `mode` for this host, or for `namespace` if given. `auto` selects nftables if the kernel and `nft` accept
 /// the agent's rules, else IPVS if the kernel supports it, else iptables, and logs the reason.
@@ -64,6 +74,7 @@ impl From<Mode> for Option<DnsBackend> {
     }
 }
 
+/// Returns the first of nftables and IPVS that works here. iptables is the last resort, and is not tested.
 async fn detect_mode(namespace: Option<PathBuf>) -> Mode {
     let netns = namespace.clone();
     let nftables_error = match run_blocking(move || Ok(Nftables::new(netns).check()?)).await {
@@ -98,6 +109,7 @@ pub(crate) fn check_owner(
     }
 }
 
+/// Fails unless the chains are the agent's or do not exist.
 fn reject_foreign_owner(owner: ChainOwner, names: &ChainNames) -> Result<(), AgentError> {
     let owner = match owner {
         ChainOwner::Nobody | ChainOwner::Us => return Ok(()),
@@ -109,7 +121,8 @@ fn reject_foreign_owner(owner: ChainOwner, names: &ChainNames) -> Result<(), Age
 
 /// Removes the agent's rules in every mode, including chains under `previous_prefixes`. Blocks.
 ///
-/// A mode whose program is not installed is assumed to have left nothing.
+/// If either `nft` or iptables is not installed, its mode is assumed to have left nothing. If both are missing, nothing
+/// could be examined, which is an error.
 pub(crate) fn clean_all(
     namespace: Option<&Path>,
     names: &ChainNames,
@@ -120,10 +133,13 @@ pub(crate) fn clean_all(
         ipvs.clean()?;
     }
     let has_nftables = ignore_missing_program(clean_nftables(namespace))?;
-    let iptables_result = clean(&Iptables::new(names.clone()).in_namespace(namespace.map(Path::to_owned)), names);
-    // Passing "iptables" skips the current chains. `clean` above removed those, together with their conntrack entries,
-    // which no other mode takes over.
-    ignore_missing_program(clean_unused_chains("iptables", namespace, names, previous_prefixes))?;
+    let iptables = Iptables::new(names.clone()).in_namespace(namespace.map(Path::to_owned));
+    // An error is returned only at the end, so that the chains under other prefixes are removed even if, for example,
+    // another program owns the current one.
+    let iptables_result = clean(&iptables, names);
+    // The current chains were left to `clean`, because it also deletes their conntrack entries, which no other mode
+    // takes over here.
+    ignore_missing_program(clean_unused_chains(CurrentChains::Skip, namespace, names, previous_prefixes))?;
     match iptables_result {
         Err(AgentError::Kernel(KernelError::Missing { .. })) if has_nftables => Ok(()),
         result => result,
@@ -152,6 +168,8 @@ pub fn clean(kernel: &dyn Kernel<IptablesPlane>, names: &ChainNames) -> Result<(
     Ok(())
 }
 
+/// Returns the operations that would remove the chains under one prefix, and who owns those chains. The agent
+/// recognizes its own by a marker in the nat table.
 fn plan_cleanup(kernel: &dyn Kernel<IptablesPlane>, names: &ChainNames) -> Result<(Vec<Op>, ChainOwner), AgentError> {
     let observed = kernel.observe()?;
     let owner = observed.owner(names);
@@ -164,6 +182,7 @@ fn plan_cleanup(kernel: &dyn Kernel<IptablesPlane>, names: &ChainNames) -> Resul
     Ok((ops, owner))
 }
 
+/// Removes the tables of nftables mode. Blocks.
 fn clean_nftables(namespace: Option<&Path>) -> Result<(), AgentError> {
     let kernel = Nftables::new(namespace.map(Path::to_owned));
     let ops = nftables::diff::cleanup(kernel.families()?);
@@ -179,7 +198,7 @@ pub(crate) async fn clean_previous_modes(
     mode: &'static str,
     namespace: Option<PathBuf>,
     names: ChainNames,
-    mut prefix_history: PrefixHistory,
+    prefix_history: PrefixHistory,
     mut progress: watch::Receiver<Progress>,
     cancel: CancellationToken,
 ) {
@@ -188,80 +207,105 @@ pub(crate) async fn clean_previous_modes(
         synced = first_sync => synced.is_ok(),
         () = cancel.cancelled() => false,
     };
-    if synced {
+    if synced && mode != "dry-run" {
         let netns = namespace.clone();
-        let cleanup = run_blocking(move || {
-            if mode != "nftables" {
-                ignore_missing_program(clean_nftables(netns.as_deref()))?;
-            }
-            ignore_missing_program(clean_unused_chains(mode, netns.as_deref(), &names, &prefix_history.previous))?;
-            DiskWorker::new("saving the chain prefixes in the state directory".into(), DISK_WAIT).run(move || {
-                if let Err(error) = prefix_history.clear_previous() {
-                    tracing::warn!(%error, "failed to update the recorded chain prefixes");
-                }
-            });
-            Ok(())
-        });
-        let is_dry_run = mode == "dry-run";
-        if let Err(error) = if is_dry_run { Ok(()) } else { cleanup.await } {
+        let cleanup = run_blocking(move || clean_unused_rules(mode, netns.as_deref(), &names, prefix_history));
+        if let Err(error) = cleanup.await {
             tracing::error!(%error, "failed to remove the rules of a previous mode");
         }
-        if !is_dry_run && mode != "ipvs" {
+        if mode != "ipvs" {
             tokio::select! {
                 () = drain_ipvs(namespace) => {}
                 () = cancel.cancelled() => {}
             }
         }
     }
+    // A task that returns early stops the agent.
     cancel.cancelled().await;
+}
+
+/// Removes the nftables tables and iptables chains that `mode` does not use, and then forgets the previous chain
+/// prefixes. Blocks.
+fn clean_unused_rules(
+    mode: &str,
+    namespace: Option<&Path>,
+    names: &ChainNames,
+    mut prefix_history: PrefixHistory,
+) -> Result<(), AgentError> {
+    if mode != "nftables" {
+        ignore_missing_program(clean_nftables(namespace))?;
+    }
+    let current_chains = if mode == "iptables" { CurrentChains::Skip } else { CurrentChains::Remove };
+    ignore_missing_program(clean_unused_chains(current_chains, namespace, names, &prefix_history.previous))?;
+    DiskWorker::new("saving the chain prefixes in the state directory".into(), DISK_WAIT).run(move || {
+        if let Err(error) = prefix_history.clear_previous() {
+            tracing::warn!(%error, "failed to update the recorded chain prefixes");
+        }
+    });
+    Ok(())
 }
 
 /// Removes leftover IPVS state as its connections close. They must stay on IPVS until then, because neither rules nor
 /// conntrack can take them over.
 async fn drain_ipvs(namespace: Option<PathBuf>) {
     let netns = namespace.clone();
-    if !matches!(run_blocking(move || Ok(Ipvs::new(netns).is_installed())).await, Ok(true)) {
+    let is_installed = run_blocking(move || Ok(Ipvs::new(netns).is_installed())).await;
+    if !matches!(is_installed, Ok(true)) {
         return;
     }
     tracing::info!("draining connections of the previous ipvs mode before removing its virtual servers");
     let mut delay = HANDSHAKE_GRACE;
-    // This set only shrinks, because the active mode handles new connections.
+    // The connections to wait for, or `None` before the first listing. The set only shrinks,
+    // because the active mode handles new connections.
     let mut live: Option<BTreeSet<Connection>> = None;
     loop {
         tokio::time::sleep(delay).await;
-        let (netns, previous) = (namespace.clone(), live.clone());
-        let drained = run_blocking(move || {
+        let netns = namespace.clone();
+        let previous = live.clone();
+        let remaining = run_blocking(move || {
             let kernel = Ipvs::new(netns);
             let mut current = kernel.connections()?;
-            current.retain(|connection| previous.as_ref().is_none_or(|previous| previous.contains(connection)));
-            Ok((kernel.drain(&current)?, current))
+            if let Some(previous) = &previous {
+                current.retain(|connection| previous.contains(connection));
+            }
+            let is_finished = kernel.drain(&current)?;
+            Ok(if is_finished { None } else { Some(current) })
         });
-        match drained.await {
-            Ok((true, _)) => return,
-            Ok((false, current)) => (live, delay) = (Some(current), DRAIN_POLL_INTERVAL),
+        match remaining.await {
+            Ok(None) => return,
+            Ok(Some(current)) => {
+                live = Some(current);
+                delay = DRAIN_POLL_INTERVAL;
+            }
             Err(error) => {
                 tracing::error!(%error, "failed to remove the virtual servers of the previous ipvs mode; will retry");
-                delay = DRAIN_POLL_INTERVAL * 30;
+                delay = DRAIN_RETRY_DELAY;
             }
         }
     }
 }
 
-/// Removes the agent's iptables chains that `mode` does not use, including those under previous prefixes and those in
-/// the iptables variant that this host no longer uses. Conntrack entries are left to the active mode, which knows their
-/// endpoints.
+/// Removes the agent's iptables chains under the previous prefixes and the current one, except as `current_chains`
+/// says. It covers both iptables variants, nft and legacy, because the host may have switched its default. Conntrack
+/// entries are left to the active mode, which knows their endpoints.
 fn clean_unused_chains(
-    mode: &str,
+    current_chains: CurrentChains,
     namespace: Option<&Path>,
     names: &ChainNames,
     previous_prefixes: &[ChainNames],
 ) -> Result<(), AgentError> {
     let netns = || namespace.map(Path::to_owned);
     for names in previous_prefixes.iter().chain([names]) {
-        let in_use = mode == "iptables" && !previous_prefixes.contains(names);
-        let default_variant = (!in_use).then(|| Iptables::new(names.clone()).in_namespace(netns()));
-        for kernel in default_variant.into_iter().chain(Iptables::find_other_flavor(names, netns())) {
+        let is_current = !previous_prefixes.contains(names);
+        let skips_default_variant = is_current && current_chains == CurrentChains::Skip;
+        let mut variants = Vec::new();
+        if !skips_default_variant {
+            variants.push(Iptables::new(names.clone()).in_namespace(netns()));
+        }
+        variants.extend(Iptables::find_other_flavor(names, netns()));
+        for kernel in variants {
             let (mut ops, owner) = plan_cleanup(&kernel, names)?;
+            // Operations that belong to no table delete conntrack entries.
             ops.retain(|op| op.space().is_some());
             if owner == ChainOwner::Us && !ops.is_empty() {
                 tracing::info!(prefix = names.prefix(), "removing chains left by a previous run");

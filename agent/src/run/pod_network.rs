@@ -19,7 +19,11 @@ pub(super) async fn start(
     tasks: &mut Tasks,
     cancel: &CancellationToken,
 ) {
-    let Some(controller) = host.controller.as_ref().filter(|_| run_options.manage_network) else { return };
+    if !run_options.manage_network {
+        return;
+    }
+    // There is no controller in dry-run mode.
+    let Some(controller) = &host.controller else { return };
     let options = Options {
         node: config.node_name.clone(),
         other_node_ip: config.other_node_ip,

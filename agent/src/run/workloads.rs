@@ -25,9 +25,13 @@ pub(super) fn start(
     cancel: &CancellationToken,
 ) -> Result<(SyncClient, LocalWorkloadsReceiver, Option<ProbeLink>), AgentError> {
     let Some(settings) = config.workloads.clone() else {
-        return Ok((sync, watch::channel(Some(Arc::default())).1, None));
+        // Without discovery, the workloads are known from the start: there are none.
+        let (_, no_workloads) = watch::channel(Some(Arc::default()));
+        return Ok((sync, no_workloads, None));
     };
+    // `None` until the workloads have been discovered.
     let (locals, locals_rx) = watch::channel(None);
+    // The sync client shares its connection to the server here.
     let (channel, channel_rx) = watch::channel(None);
     let report: Arc<WorkloadReporter> = Arc::default();
     let hold_context = HoldContext { told: locals_rx.clone(), shared: shared.clone(), channel: channel_rx.clone() };
@@ -40,8 +44,9 @@ pub(super) fn start(
         published,
     };
     let workloads = WorkloadController::new(settings, context).map_err(AgentError::Config)?;
-    let (socket, aliases, engines) =
-        (config.state_dir.join(hold::SOCKET), workloads.aliases(), workloads.engine_link());
+    let socket = config.state_dir.join(hold::SOCKET);
+    let aliases = workloads.aliases();
+    let engines = workloads.engine_link();
     tasks.spawn_infallible("hold", hold::serve_with_sources(socket, hold_context, aliases, engines, cancel.clone()));
     let probe_link = workloads.probe_link();
     tasks.spawn_infallible("workload", workloads.run(cancel.clone()));

@@ -1,0 +1,250 @@
+//! Starts the agent's tasks for one data plane, connects them, and waits until they end.
+//!
+//! The sync task writes the shared view, and the reconcile loop programs the kernel from it. The loop's progress flows
+//! back to the sync task, which acknowledges it. The other tasks read the view or the progress, and hand their reports
+//! to the sync task.
+
+use super::{failover, modes, pod_network, workloads};
+use crate::config::{Config, RunOptions};
+use crate::diagnostics::inspect::{Inspector, WithInventory};
+use crate::diagnostics::queries::DataplaneQueries;
+use crate::error::AgentError;
+use crate::health::HealthChecks;
+use crate::host::{self, DnsAddress, Host};
+use crate::kernel::Kernel;
+use crate::kernel::keeper::Inventory;
+use crate::kernel::prefix_history::PrefixHistory;
+use crate::plan::{ChainNames, NodeFacts, Plane};
+use crate::probe::ProbeController;
+use crate::reconcile::Reconciler;
+use crate::reconcile::consistent_read::KernelReader;
+use crate::reconcile::drift_reports::DriftReports;
+use crate::reconcile::status::Progress;
+use crate::sync::certificate::NodeCertificate;
+use crate::sync::{Greeting, SyncClient, new_run_id};
+use crate::view::shared::{ClusterFacts, SharedView};
+use crate::view::store::{SavedState, ViewStore};
+use crate::workload::systemd::Bus;
+use crate::{reset, shutdown};
+use fairlead_proto::tasks::Tasks;
+use fairlead_proto::v1::Hello;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, watch};
+use tokio_util::sync::CancellationToken;
+
+/// Time that tasks get to finish at shutdown.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// Capacity of the queue of read requests to the reconcile loop.
+const READ_REQUEST_CAPACITY: usize = 4;
+
+/// Everything needed to start the agent's tasks, except the kernel backend.
+pub(super) struct Startup {
+    pub config: Config,
+    pub options: RunOptions,
+    pub store: ViewStore,
+    /// What the last run saved in `store`.
+    pub loaded: SavedState,
+    pub facts: NodeFacts,
+    pub node_ip: IpAddr,
+    /// The network namespace to program, if it is not this process's.
+    pub namespace: Option<PathBuf>,
+    pub certificate: Arc<NodeCertificate>,
+    pub dns: StartedDns,
+    /// Already holds the DNS server, if there is one.
+    pub tasks: Tasks,
+    pub cancel: CancellationToken,
+}
+
+/// What the other tasks need to know about the DNS server.
+#[derive(Default)]
+pub(super) struct StartedDns {
+    /// The address at which clients reach it.
+    pub listener: Option<SocketAddr>,
+    /// The node-local address, if it has to be maintained.
+    pub node_local: Option<DnsAddress>,
+}
+
+impl Startup {
+    /// Runs the agent on `kernel` until it is cancelled or a task exits.
+    pub(super) async fn serve<P: Plane>(self, kernel: Arc<dyn Kernel<P>>) -> Result<(), AgentError> {
+        let Self { config, options, store, loaded, facts, node_ip, namespace, certificate, dns, mut tasks, cancel } =
+            self;
+        let mode = kernel.mode();
+        let names = facts.names.clone();
+        let node_name = facts.node_name.clone();
+        let prefix_history = record_chain_prefix(&config, &names, mode);
+        tracing::info!(node = config.node_name, mode, %node_ip, revision = loaded.view.revision, "starting agent");
+
+        // The state that the tasks share. The view starts as the saved one, so the node works without a server.
+        let shared = Arc::new(SharedView::new(loaded.view, ClusterFacts::from(&facts)));
+        let (progress_tx, progress) = watch::channel(Progress::default());
+        let status = config.standing.clone();
+        status.set_dataplane(mode, progress.clone());
+        // Each feature lists its own tables and chains here, so that diagnostics can compare them with the kernel.
+        let inventory = Inventory::default();
+
+        // Diagnostics answer the servers' queries. They coordinate their kernel reads with the reconcile loop.
+        let (read_tx, read_rx) = mpsc::channel(READ_REQUEST_CAPACITY);
+        let drift_reports: Arc<DriftReports> = Arc::default();
+        let reader = KernelReader { kernel: kernel.clone(), asks: read_tx };
+        let inspect = WithInventory {
+            data_plane: Inspector { reader, facts: facts.clone() },
+            inventory: inventory.clone(),
+            namespace: namespace.clone(),
+        };
+        let dataplane = Arc::new(DataplaneQueries {
+            mode,
+            inspect: Box::new(inspect),
+            drifts: drift_reports.clone(),
+            facts: facts.clone(),
+            shared: shared.clone(),
+            namespace: namespace.clone(),
+            progress: progress.clone(),
+        });
+        let greeting = build_greeting(&config, mode, node_ip);
+
+        // The host comes first, because the features after it report their problems as its conditions.
+        let host_options = host_options(&config, &options, mode, &inventory);
+        let host = match mode {
+            "dry-run" => Host::unmanaged(node_ip),
+            _ => Host::start(host_options, &config.servers, node_ip, &mut tasks, &cancel).await?,
+        };
+        tasks.spawn_infallible("hangs", host::hangs::report(host.reporter(), cancel.clone()));
+        pod_network::start(&config, &options, &shared, &host, &inventory, &mut tasks, &cancel).await;
+        shared.set_dns_address(dns.listener);
+        if let Some(address) = dns.node_local {
+            let address = address.with_inventory(inventory.clone());
+            tasks.spawn_infallible("dns address", address.maintain(Some(host.reporter()), cancel.clone()));
+        }
+        let failover =
+            failover::start(&config, &options, &dataplane, &host.reporter(), &inventory, &mut tasks, &cancel);
+        let link = failover.link.clone();
+        let ejections = failover.ejections.clone();
+
+        // The sync client, and the workload discovery and probes whose reports it sends.
+        let sync =
+            SyncClient::from_parts(greeting, certificate.clone(), shared.clone(), dataplane, store, loaded.cluster)
+                .with_status(status.clone())
+                .with_host(host.node_ip.clone(), host.report)
+                .with_failover(failover);
+        let (sync, local_workloads, probe_link) =
+            workloads::start(sync, &config, &shared, host.published, &mut tasks, &cancel)?;
+        let bus = config.workloads.as_ref().map_or(Bus::Off, |settings| settings.systemd.clone());
+        tasks.spawn_infallible("shutdown", shutdown::run(options.stop.clone(), bus.clone(), link, cancel.clone()));
+        let probes = ProbeController::from_parts(shared.clone(), sync.pod_reports(), node_ip, local_workloads, bus)
+            .with_node_ip_updates(host.node_ip)
+            .with_workloads(probe_link);
+
+        // The reconciler subscribes to the view when it is created, which must be before the sync task changes the
+        // view.
+        let reconciler = Reconciler::new(shared.clone(), kernel, facts, progress_tx)
+            .with_diagnostics(read_rx, drift_reports)
+            .with_ejections(ejections.clone())
+            .with_resets(reset::start(mode, namespace.clone(), &mut tasks, &cancel))
+            .with_status(status)
+            .with_host(host.controller);
+        // It gets its own thread, because kernel calls block.
+        tasks.spawn_on_thread("reconcile", reconciler.run(cancel.clone()));
+        tasks.spawn_infallible("sync", sync.run(cancel.clone()));
+        tasks.spawn_infallible("certificate", certificate.run(cancel.clone()));
+        tasks.spawn_infallible("probe", probes.run(namespace.clone(), cancel.clone()));
+        let health_checks = HealthChecks::new(shared, node_name, progress.clone(), namespace.clone())
+            .with_failing_locally(ejections.failing_locally());
+        tasks.spawn_infallible("health", health_checks.run(cancel.clone()));
+        let switch = modes::clean_previous_modes(mode, namespace, names, prefix_history, progress, cancel.clone());
+        tasks.spawn_infallible("switch", switch);
+
+        // Tell the caller that the agent has started.
+        if let Some(opened) = &config.opened {
+            opened.notify_one();
+        }
+        let result = tasks.wait().await;
+        tasks.drain(SHUTDOWN_TIMEOUT).await;
+        Ok(result?)
+    }
+}
+
+/// Adds the current chain prefix to those that earlier runs used, and returns them.
+fn record_chain_prefix(config: &Config, names: &ChainNames, mode: &str) -> PrefixHistory {
+    let prefix_history = PrefixHistory::read(&config.state_dir, names);
+    if mode != "dry-run"
+        && let Err(error) = prefix_history.save()
+    {
+        tracing::warn!(%error, "failed to record the chain prefix; these chains will be left behind if --chain-prefix changes");
+    }
+    prefix_history
+}
+
+/// Returns the address at which other hosts reach a listener. A wildcard address is replaced by `node_ip`. The result
+/// is empty if the listener is reachable only from this host.
+fn advertised_address(listen_address: SocketAddr, node_ip: IpAddr) -> String {
+    match listen_address.ip() {
+        ip if ip.is_loopback() && !node_ip.is_loopback() => String::new(),
+        ip if ip.is_unspecified() => SocketAddr::new(node_ip, listen_address.port()).to_string(),
+        _ => listen_address.to_string(),
+    }
+}
+
+/// Returns how the node introduces itself to the servers.
+fn build_greeting(config: &Config, mode: &str, node_ip: IpAddr) -> Greeting {
+    let hello = Hello {
+        node_name: config.node_name.clone(),
+        mode: mode.to_owned(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        commit: fairlead_proto::build_info::commit().to_owned(),
+        node_ips: std::iter::once(node_ip).chain(config.other_node_ip).map(|ip| ip.to_string()).collect(),
+        renew_seconds: config.renew_seconds,
+        grace_seconds: config.grace_seconds,
+        labels: config.labels.clone().into_iter().collect(),
+        pod_cidr: config.pod_cidrs.first().map(ToString::to_string).unwrap_or_default(),
+        other_pod_cidr: config.pod_cidrs.get(1).map(ToString::to_string).unwrap_or_default(),
+        probes_pods: true,
+        run: new_run_id(),
+        metrics_address: config.metrics.map(|address| advertised_address(address, node_ip)).unwrap_or_default(),
+        ..Hello::default()
+    };
+    Greeting { hello, servers: config.servers.clone() }
+}
+
+fn host_options(config: &Config, options: &RunOptions, mode: &str, inventory: &Inventory) -> host::Options {
+    let is_ipvs = mode == "ipvs";
+    let has_pod_ranges = !config.pod_cidrs.is_empty() || !config.cluster_cidrs.is_empty();
+    host::Options {
+        namespace: config.netns.clone(),
+        state_dir: config.state_dir.clone(),
+        chain_prefix: config.chain_prefix.clone(),
+        manage_firewall: options.manage_firewall,
+        manage_network: options.manage_network,
+        is_ipvs,
+        routes_pods: is_ipvs && has_pod_ranges,
+        // Only an address that was detected on this host is kept up to date.
+        follows_node_ip: config.node_ip.is_none() && config.netns.is_none(),
+        other_node_ip: config.other_node_ip,
+        inventory: inventory.clone(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn advertises_reachable_metrics_address() {
+        for (listen_address, node, expected) in [
+            ("0.0.0.0:7491", "10.0.0.21", "10.0.0.21:7491"),
+            ("[::]:7491", "2001:db8::1", "[2001:db8::1]:7491"),
+            ("10.0.9.21:7491", "10.0.0.21", "10.0.9.21:7491"),
+            ("127.0.0.1:7491", "10.0.0.21", ""),
+            ("127.0.0.1:7491", "127.0.0.1", "127.0.0.1:7491"),
+        ] {
+            assert_eq!(
+                advertised_address(listen_address.parse().unwrap(), node.parse().unwrap()),
+                expected,
+                "{listen_address} {node}"
+            );
+        }
+    }
+}
