@@ -12,12 +12,13 @@ use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::ZoneSettings;
 use fairlead_server_dns::Role;
 use prost::Message as _;
-use std::io::{self};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
+/// The start of the file, with the version of its format.
 const MAGIC: &[u8] = b"fairlead dns members 1\n";
 const FILE: &str = "dns-members";
 /// The time between two attempts to save the members, while they fail.
@@ -25,20 +26,26 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Passes the members on to the node's list of servers, and saves them.
 pub(super) struct Members {
+    /// Holds the node's list of servers, besides the certificate with which it connects to them.
     pub certificate: Arc<NodeCertificate>,
+    /// The servers of the agent's configuration.
     configured: Vec<String>,
+    /// The file that is written and then renamed.
     temporary: PathBuf,
-    /// Only the cluster ID and the members are set.
+    /// What the file should hold. Only the cluster ID and the members are set.
     latest: watch::Sender<ZoneSettings>,
+    /// What the file held at the start.
     saved: ZoneSettings,
 }
 
 impl Members {
     /// Adds the saved members of the cluster to the certificate's servers. Blocks.
     pub fn load(config: &Config, role: Role, cluster_id: &str, certificate: Arc<NodeCertificate>) -> Self {
+        // Another cluster's members are ignored.
         let saved = read_file(&config.state_dir).filter(|saved| saved.cluster_id == cluster_id).unwrap_or_default();
         certificate.set_servers(merge_servers(&certificate.servers(), &saved.members));
         certificate.set_dns_members(saved.members.clone());
+        // Both processes may write at the same time, so each has its own temporary file.
         let writer = if role == Role::Agent { "agent" } else { "standby" };
         let temporary = config.state_dir.join(format!("{FILE}.{writer}.tmp"));
         let latest = watch::Sender::new(saved.clone());
@@ -52,27 +59,38 @@ impl Members {
         }
         self.certificate.set_servers(merge_servers(&self.configured, &settings.members));
         self.certificate.set_dns_members(settings.members.clone());
-        let (cluster_id, members) = (settings.cluster_id.clone(), settings.members.clone());
-        self.latest.send_replace(ZoneSettings { cluster_id, members, ..ZoneSettings::default() });
+        self.latest.send_replace(ZoneSettings {
+            cluster_id: settings.cluster_id.clone(),
+            members: settings.members.clone(),
+            ..ZoneSettings::default()
+        });
     }
 
     /// Returns a task that saves each change for as long as `self` exists, so that a slow disk delays no answer.
     pub fn saver(&self) -> impl Future<Output = ()> + use<> {
-        let (mut latest, mut saved, temporary) = (self.latest.subscribe(), self.saved.clone(), self.temporary.clone());
-        async move {
-            let mut has_failed = false;
-            while let Ok(next) = latest.wait_for(|latest| *latest != saved).await.map(|next| next.clone()) {
-                let (temporary, content) = (temporary.clone(), next.clone());
-                let written = spawn_blocking(move || write_file(&temporary, &content)).await;
-                match written.unwrap_or_else(|error| Err(io::Error::other(error))) {
-                    Ok(()) => (saved, has_failed) = (next, false),
-                    Err(error) => {
-                        if !std::mem::replace(&mut has_failed, true) {
-                            tracing::error!(%error, "failed to save the members for DNS; will retry");
-                        }
-                        tokio::time::sleep(RETRY_INTERVAL).await;
-                    }
+        save_changes(self.latest.subscribe(), self.saved.clone(), self.temporary.clone())
+    }
+}
+
+/// Writes the file whenever `latest` differs from what is `saved`, until the channel closes.
+async fn save_changes(mut latest: watch::Receiver<ZoneSettings>, mut saved: ZoneSettings, temporary: PathBuf) {
+    // Only the first of a series of failures is logged.
+    let mut has_failed = false;
+    while let Ok(next) = latest.wait_for(|latest| *latest != saved).await.map(|next| next.clone()) {
+        let path = temporary.clone();
+        let content = next.clone();
+        let written = spawn_blocking(move || write_file(&path, &content)).await;
+        match written.unwrap_or_else(|error| Err(io::Error::other(error))) {
+            Ok(()) => {
+                saved = next;
+                has_failed = false;
+            }
+            Err(error) => {
+                if !has_failed {
+                    tracing::error!(%error, "failed to save the members for DNS; will retry");
                 }
+                has_failed = true;
+                tokio::time::sleep(RETRY_INTERVAL).await;
             }
         }
     }
@@ -96,11 +114,14 @@ fn read_file(directory: &Path) -> Option<ZoneSettings> {
     settings
 }
 
+/// Replaces the file atomically, by way of `temporary` in the same directory. Blocks.
 fn write_file(temporary: &Path, content: &ZoneSettings) -> io::Result<()> {
     let mut bytes = MAGIC.to_vec();
     push_record(&mut bytes, &content.encode_to_vec());
     let _call = hangs::track("saving the members for DNS");
-    AtomicFile::with_content(temporary.to_owned(), 0o666, &bytes)?.commit(&temporary.with_file_name(FILE)).map(drop)
+    let new = AtomicFile::with_content(temporary.to_owned(), 0o666, &bytes)?;
+    new.commit(&temporary.with_file_name(FILE))?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -1,9 +1,11 @@
 //! Node-local DNS: a [`fairlead_server_dns::Server`] on the agent's own copy of the cluster zone.
 //!
-//! `follower` keeps the copy current and passes read barriers to a server, `receiver` applies what it sends, and `store`
-//! saves it, so that names resolve after a restart without any server. `members` keeps the servers that the stream
-//! names, and `server_choice` finds the fastest of them.
+//! `followed_zone` holds the copy, and the read barriers with which a query makes sure that it is current. `follower`
+//! streams changes and barriers from a server, `receiver` applies the changes, and `store` saves them, so that names
+//! resolve after a restart without any server. `members` keeps the servers that the stream names, and `server_choice`
+//! finds the fastest of them. `standby` is a second process, which answers while no agent does.
 
+mod followed_zone;
 mod follower;
 mod members;
 mod receiver;
@@ -20,7 +22,8 @@ use crate::view::store::read_cluster;
 use fairlead_proto::simulation;
 use fairlead_proto::v1::Welcome;
 use fairlead_server_dns::{DnsError, Listeners, NODE_LOCAL_ADDRESS, NODE_LOCAL_PORT, Options, Role, Server};
-use follower::{FollowedZone, Follower};
+use followed_zone::FollowedZone;
+use follower::Follower;
 use members::Members;
 use std::io;
 use std::net::SocketAddr;
@@ -28,6 +31,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use store::ZoneStore;
 use tokio_util::sync::CancellationToken;
+
+/// The port at which clients reach the node-local address. NAT rules translate it to [`NODE_LOCAL_PORT`], where the
+/// server listens, so that it stays free for other programs.
+const CLIENT_PORT: u16 = 53;
 
 /// An agent's DNS server, with bound sockets.
 pub(crate) struct NodeDns {
@@ -54,7 +61,8 @@ impl NodeDns {
             DnsListen::Address(address) => address,
         };
         let zone = load_zone(config).await?;
-        let (own_config, cluster_id) = (config.clone(), zone.cluster_id.clone());
+        let own_config = config.clone();
+        let cluster_id = zone.cluster_id.clone();
         let members =
             run_blocking(move || Ok(Members::load(&own_config, Role::Agent, &cluster_id, certificate))).await?;
         match bind(config, listen, Role::Agent).await {
@@ -68,6 +76,7 @@ impl NodeDns {
         }
     }
 
+    /// Assembles the server and the follower of its zone, for the agent or the standby.
     fn new(
         config: &Config,
         options: &DnsOptions,
@@ -76,39 +85,46 @@ impl NodeDns {
         zone: Arc<FollowedZone>,
         members: Members,
     ) -> Self {
+        let is_node_local = options.listen == DnsListen::NodeLocal;
+        let address =
+            if is_node_local { SocketAddr::from((NODE_LOCAL_ADDRESS, CLIENT_PORT)) } else { listeners.address() };
+
+        // Names outside the cluster are resolved for this host, its containers and the cluster's pods. Only the host's
+        // guests have a route to the node-local address, so there a bridge of any name counts as local. Other hosts can
+        // reach any other address, so there only the bridges of container engines do.
+        let read_networks = if is_node_local { host::guest_networks } else { host::local_networks };
         let namespace = config.netns.clone();
-        let read = if options.listen == DnsListen::NodeLocal { host::guest_networks } else { host::local_networks };
-        let local_networks = move || in_namespace(namespace.as_deref(), read).map_err(io::Error::other)?;
+        let local_networks = move || in_namespace(namespace.as_deref(), read_networks).map_err(io::Error::other)?;
         let mut server_options =
             Options { role, local_networks: Some(Arc::new(local_networks)), ..options.server.clone() };
         server_options.allow_recursion.extend(config.pod_cidrs.iter().chain(&config.cluster_cidrs));
-        let stale =
+
+        // The server takes only the settings for stale answers from this.
+        let server_config =
             fairlead_server_dns::Config { stale: options.stale, max_stale: options.max_stale, ..Default::default() };
-        // Only the agent saves the zone.
-        let store = (role == Role::Agent).then(|| ZoneStore::new(config.state_dir.clone()));
-        Self {
-            address: match options.listen {
-                DnsListen::NodeLocal => SocketAddr::from((NODE_LOCAL_ADDRESS, 53)),
-                _ => listeners.address(),
-            },
-            server: Server::new(listeners, &stale, server_options, zone.clone()),
-            follower: Follower::new(zone, members, store, options.ttl_seconds),
-        }
+        let server = Server::new(listeners, &server_config, server_options, zone.clone());
+
+        // Only the agent saves the zone, so that the file has one writer.
+        let store = if role == Role::Agent { Some(ZoneStore::new(config.state_dir.clone())) } else { None };
+        let follower = Follower::new(zone, members, store, options.ttl_seconds);
+        Self { server, follower, address }
     }
 
     /// Like [`Self::serve`], on a thread of its own. A query then wakes no other thread, and does not wait while the agent
     /// applies a large change.
     pub async fn serve_on_thread(self, cancel: CancellationToken) -> io::Result<()> {
+        // A simulation keeps all tasks on the runtime that it controls.
         if simulation::is_enabled() {
             return self.serve(cancel).await.map_err(io::Error::other);
         }
-        // A look-up of a server's name may hang.
+        // A look-up of a server's name may hang, and must not delay the shutdown.
         let event_loop = EventLoop::new("dns", None).abandon_blocking_calls();
         let served = event_loop.run(async move || self.serve(cancel).await).await?;
         served.map_err(io::Error::other)
     }
 
-    /// Serves until cancelled. The zone is followed until the last query has been answered.
+    /// Serves until cancelled or, in the standby, until queries have stopped arriving. The zone is followed until the
+    /// last query has been answered.
     pub async fn serve(self, cancel: CancellationToken) -> Result<(), DnsError> {
         tokio::select! {
             result = self.server.serve(cancel) => result,
@@ -126,6 +142,7 @@ fn saved_cluster(state_dir: &Path) -> Welcome {
     saved.unwrap_or_default()
 }
 
+/// Loads the saved zone, or an empty one for the cluster's domain.
 async fn load_zone(config: &Config) -> Result<Arc<FollowedZone>, AgentError> {
     let directory = config.state_dir.clone();
     run_blocking(move || {
@@ -133,6 +150,7 @@ async fn load_zone(config: &Config) -> Result<Arc<FollowedZone>, AgentError> {
         let empty =
             receiver::empty_zone(&cluster.cluster_domain).map_err(|error| AgentError::Config(error.to_string()))?;
         let data = store::load(&directory, empty);
+        // If the cluster's settings are lost, the saved zone still says which cluster this node belongs to.
         let cluster_id =
             if cluster.cluster_id.is_empty() { data.settings().cluster_id.clone() } else { cluster.cluster_id };
         Ok(Arc::new(FollowedZone::new(data, cluster_id)))
@@ -140,6 +158,7 @@ async fn load_zone(config: &Config) -> Result<Arc<FollowedZone>, AgentError> {
     .await
 }
 
+/// Opens the DNS sockets in the agent's network namespace.
 async fn bind(config: &Config, listen: SocketAddr, role: Role) -> Result<Listeners, AgentError> {
     let namespace = config.netns.clone();
     let open = move || in_namespace(namespace.as_deref(), || Listeners::open(listen, role));
@@ -149,9 +168,17 @@ async fn bind(config: &Config, listen: SocketAddr, role: Role) -> Result<Listene
 /// Installs the node-local address if `listen` uses it, and otherwise removes what an earlier run installed. Returns the
 /// address to maintain. A failure is only logged, because maintaining it retries.
 pub(crate) async fn prepare_address(listen: DnsListen, namespace: Option<PathBuf>, mode: Mode) -> Option<DnsAddress> {
-    let address = Some(DnsAddress::new(namespace, mode)).filter(|_| mode != Mode::DryRun)?;
-    let (is_wanted, changed) = (listen == DnsListen::NodeLocal, address.clone());
-    if let Err(error) = run_blocking(move || Ok(if is_wanted { changed.install() } else { changed.remove() }?)).await {
+    if mode == Mode::DryRun {
+        return None;
+    }
+    let address = DnsAddress::new(namespace, mode);
+    let is_wanted = listen == DnsListen::NodeLocal;
+    let to_update = address.clone();
+    let update = move || {
+        let updated = if is_wanted { to_update.install() } else { to_update.remove() };
+        Ok(updated?)
+    };
+    if let Err(error) = run_blocking(update).await {
         tracing::warn!(%error, "failed to update the node-local DNS address");
     }
     is_wanted.then_some(address)

@@ -9,9 +9,8 @@ use fairlead_server_dns::{Config, SharedZone, ZoneData};
 /// Returns a zone without content. Names under `domain`, or under the default if it is empty, are then never forwarded.
 pub(super) fn empty_zone(domain: &str) -> Result<ZoneData, BadZone> {
     let defaults = Config::default();
-    Zone::new(domain, defaults.ttl_seconds)
-        .or_else(|_| Zone::new(&defaults.zone, defaults.ttl_seconds))
-        .map(ZoneData::new)
+    let zone = Zone::new(domain, defaults.ttl_seconds).or_else(|_| Zone::new(&defaults.zone, defaults.ttl_seconds))?;
+    Ok(ZoneData::new(zone))
 }
 
 /// What a message did to the zone.
@@ -34,25 +33,36 @@ pub(super) struct Receiver {
 
 impl Receiver {
     /// Applies a message's settings and update.
+    ///
+    /// A complete zone arrives in parts: the first has `reset` set, and all but the last have `more`. Any other message
+    /// changes `zone` in place.
     pub fn apply(&mut self, zone: &SharedZone, message: &ZoneMessage) -> Result<Applied, BadZone> {
-        let apply_to = |data: &mut ZoneData| {
-            message.settings.clone().map_or(Ok(()), |settings| data.set_settings(settings))?;
-            message.update.iter().for_each(|update| data.apply(update));
-            Ok(())
-        };
-        let (is_first, has_more) = message.update.as_ref().map_or((false, false), |update| (update.reset, update.more));
-        if is_first {
+        let is_first_part = message.update.as_ref().is_some_and(|update| update.reset);
+        if is_first_part {
+            // The new zone starts without records, but with the current domain and TTL.
             self.incoming = Some(ZoneData::new(zone.read().zone().clone()));
         }
         let Some(mut incoming) = self.incoming.take() else {
-            return apply_to(&mut zone.write()).map(|()| Applied::Update);
+            apply_to(&mut zone.write(), message)?;
+            return Ok(Applied::Update);
         };
-        apply_to(&mut incoming)?;
-        if has_more {
+        apply_to(&mut incoming, message)?;
+        let has_more_parts = message.update.as_ref().is_some_and(|update| update.more);
+        if has_more_parts {
             self.incoming = Some(incoming);
             return Ok(Applied::Part);
         }
         zone.replace(incoming);
         Ok(Applied::Complete)
     }
+}
+
+fn apply_to(data: &mut ZoneData, message: &ZoneMessage) -> Result<(), BadZone> {
+    if let Some(settings) = &message.settings {
+        data.set_settings(settings.clone())?;
+    }
+    if let Some(update) = &message.update {
+        data.apply(update);
+    }
+    Ok(())
 }

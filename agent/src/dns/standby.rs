@@ -26,8 +26,12 @@ const LOCK_FILE: &str = "dns-standby.lock";
 
 /// Returns whether a standby uses this state directory, or `false` if that cannot be determined.
 pub fn is_running(state_dir: &Path) -> bool {
-    let try_lock = |file| Flock::lock(file, FlockArg::LockExclusiveNonblock);
-    matches!(File::open(state_dir.join(LOCK_FILE)).map(try_lock), Ok(Err((_, Errno::EWOULDBLOCK))))
+    let Ok(file) = File::open(state_dir.join(LOCK_FILE)) else {
+        return false;
+    };
+    // If locking succeeds, nobody held the lock, and dropping the result releases it.
+    let locked = Flock::lock(file, FlockArg::LockExclusiveNonblock);
+    matches!(locked, Err((_, Errno::EWOULDBLOCK)))
 }
 
 /// Runs the standby until cancelled. `mode` is the agent's data plane.
@@ -39,17 +43,29 @@ pub async fn run(
 ) -> Result<(), AgentError> {
     let failed = |error: &dyn Display| AgentError::Config(format!("DNS standby: {error}"));
     let _lock = lock(&config.state_dir).map_err(|error| failed(&format!("{}: {error}", config.state_dir.display())))?;
+    // The standby maintains the address too, because it must exist while no agent runs.
     if let Some(address) = prepare_address(DnsListen::NodeLocal, config.netns.clone(), mode).await {
         tokio::spawn(log_panic("DNS address", address.maintain(None, cancel.clone())));
     }
+    // The agent binds the node-local address itself, on the same port. The kernel prefers that socket to one with the
+    // wildcard address, so queries arrive here only while the agent's is closed.
+    let wildcard = SocketAddr::from((Ipv4Addr::UNSPECIFIED, NODE_LOCAL_PORT));
     while !cancel.is_cancelled() {
-        let listeners = bind(config, SocketAddr::from((Ipv4Addr::UNSPECIFIED, NODE_LOCAL_PORT)), Role::Standby).await?;
-        config.opened.iter().for_each(|opened| opened.notify_one());
+        // Serving consumes the sockets, so each round binds its own.
+        let listeners = bind(config, wildcard, Role::Standby).await?;
+        if let Some(opened) = &config.opened {
+            opened.notify_one();
+        }
+        // The first query stays in the socket's queue while the zone is loaded.
         let Some(queued) = cancel.run_until_cancelled(listeners.wait_for_client()).await else { break };
         queued.map_err(|error| failed(&error))?;
+
         tracing::info!("answering DNS queries in place of the agent");
         let members = load_members(config).await?;
-        let dns = NodeDns::new(config, options, Role::Standby, listeners, load_zone(config).await?, members);
+        let zone = load_zone(config).await?;
+        let dns = NodeDns::new(config, options, Role::Standby, listeners, zone, members);
+        // Nothing announces that the agent is back, but it then receives all queries. A standby's server returns once it
+        // has been idle for a while.
         dns.serve(cancel.clone()).await.map_err(|error| failed(&error))?;
         tracing::info!("stopped answering DNS queries");
     }
@@ -68,6 +84,7 @@ async fn load_members(config: &Config) -> Result<Members, AgentError> {
     .await
 }
 
+/// Takes the lock that admits one standby per state directory, and that [`is_running`] looks for.
 fn lock(state_dir: &Path) -> io::Result<Flock<File>> {
     std::fs::create_dir_all(state_dir)?;
     let file = File::options().create(true).truncate(false).write(true).open(state_dir.join(LOCK_FILE))?;

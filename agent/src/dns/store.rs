@@ -19,8 +19,10 @@ use std::sync::mpsc::{self, SyncSender};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+/// The start of the file, with the version of its format.
 const MAGIC: &[u8] = b"fairlead dns zone 1\n";
 const FILE: &str = "dns-zone";
+/// What a write is called if it is reported as hanging.
 const SAVING: &str = "saving the DNS zone";
 const TEMPORARY_FILE: &str = "dns-zone.tmp";
 /// The file is rewritten once its updates exceed both this size and that of the complete zone.
@@ -43,12 +45,19 @@ pub(super) fn load(directory: &Path, empty: ZoneData) -> ZoneData {
             return empty;
         }
     };
-    let (zone, mut receiver, mut is_complete) = (SharedZone::new(empty), Receiver::default(), false);
+    let zone = SharedZone::new(empty);
+    let mut receiver = Receiver::default();
+    let mut is_complete = false;
+    // A file of another format counts as having no records.
     let mut rest = bytes.strip_prefix(MAGIC).unwrap_or_default();
-    while let Some(message) = take_record(&mut rest).and_then(|record| ZoneMessage::decode(record).ok())
+    // A crash can tear the last update. The zone before it is valid, so only the lack of a complete zone is an error.
+    while let Some(record) = take_record(&mut rest)
+        && let Ok(message) = ZoneMessage::decode(record)
         && let Ok(applied) = receiver.apply(&zone, &message)
     {
-        is_complete |= applied == Applied::Complete;
+        if applied == Applied::Complete {
+            is_complete = true;
+        }
     }
     if !is_complete {
         tracing::error!(path = %path.display(), "the saved DNS zone is damaged; cluster names fail until a server sends it");
@@ -61,13 +70,38 @@ pub(super) struct ZoneStore {
     directory: PathBuf,
     /// The writer of the current file, or `None` if the next write must be the complete zone.
     writer: Option<Writer>,
-    /// A writer that fell behind. No other may start until it has finished.
+    /// The thread of a retired writer. The next writer waits for it, because both use the same files.
     previous: Option<JoinHandle<()>>,
-    last_rewrite: Option<Instant>,
-    /// Each writer's thread holds a reference.
-    threads: Arc<()>,
+    next_rewrite: NextRewrite,
+    threads: ThreadCount,
 }
 
+/// When the complete zone may be written again.
+#[derive(Clone, Copy)]
+enum NextRewrite {
+    /// The reason for the rewrite is not a failure.
+    Immediately,
+    /// If the last rewrite fails, it is not retried until this time.
+    After(Instant),
+}
+
+/// Counts the writers' threads. Each holds a token until it ends, also by a panic.
+#[derive(Default)]
+struct ThreadCount(Arc<()>);
+
+impl ThreadCount {
+    fn token(&self) -> Arc<()> {
+        self.0.clone()
+    }
+
+    fn running(&self) -> usize {
+        // One reference is this counter's own.
+        Arc::strong_count(&self.0) - 1
+    }
+}
+
+/// A thread that writes one complete zone, and then appends the updates in its queue. It ends when the queue is closed
+/// or a write fails.
 struct Writer {
     queue: SyncSender<Vec<u8>>,
     thread: JoinHandle<()>,
@@ -77,56 +111,84 @@ struct Writer {
 
 impl ZoneStore {
     pub fn new(directory: PathBuf) -> Self {
-        Self { directory, writer: None, previous: None, last_rewrite: None, threads: Arc::default() }
+        Self {
+            directory,
+            writer: None,
+            previous: None,
+            next_rewrite: NextRewrite::Immediately,
+            threads: ThreadCount::default(),
+        }
     }
 
-    /// Saves a message that has been applied to `zone`. If that has to wait, a later call catches up.
+    /// Saves a message that has been applied to `zone`: by appending it if possible, and otherwise by rewriting the
+    /// file. If that has to wait, a later call catches up.
     pub fn save(&mut self, zone: &SharedZone, message: &ZoneMessage, applied: Applied) {
-        let changes_content = message.settings.is_some()
-            || message
-                .update
-                .as_ref()
-                .is_some_and(|update| *update != ZoneUpdate { revision: update.revision, ..ZoneUpdate::default() });
-        match (applied, &mut self.writer) {
-            (Applied::Part, _) => return,
-            (Applied::Update, Some(writer)) if !writer.thread.is_finished() => {
-                if !changes_content || writer.append(message) {
-                    return;
-                }
-                self.last_rewrite = None;
+        match applied {
+            // `zone` does not change until the last part has arrived.
+            Applied::Part => {}
+            Applied::Update => self.save_update(zone, message),
+            Applied::Complete => {
+                self.next_rewrite = NextRewrite::Immediately;
+                self.rewrite_when_allowed(zone);
             }
-            (Applied::Update, _) => {}
-            (Applied::Complete, _) => self.last_rewrite = None,
         }
-        self.previous = self.writer.take().map(|writer| writer.thread).or(self.previous.take());
-        let is_due = self.last_rewrite.is_none_or(|last| last.elapsed() > RETRY_INTERVAL);
-        if is_due && Arc::strong_count(&self.threads) <= MAX_QUEUED_REWRITES {
+    }
+
+    fn save_update(&mut self, zone: &SharedZone, message: &ZoneMessage) {
+        let working_writer = self.writer.as_mut().filter(|writer| !writer.thread.is_finished());
+        let Some(writer) = working_writer else {
+            // A write has failed or was put off, so the file lacks something that precedes this update.
+            self.rewrite_when_allowed(zone);
+            return;
+        };
+        // Each read that a server confirms brings a message, often with nothing but a revision. That is not worth a
+        // write, because a restarted agent fetches the complete zone and does not resume from the saved revision.
+        if !changes_content(message) {
+            return;
+        }
+        let is_queued = writer.append(message);
+        if !is_queued {
+            self.next_rewrite = NextRewrite::Immediately;
+            self.rewrite_when_allowed(zone);
+        }
+    }
+
+    /// Stops appending, and starts writing the complete zone unless it is too early or the disk is too far behind.
+    fn rewrite_when_allowed(&mut self, zone: &SharedZone) {
+        self.retire_writer();
+        let is_due = match self.next_rewrite {
+            NextRewrite::Immediately => true,
+            NextRewrite::After(time) => Instant::now() > time,
+        };
+        // Each waiting thread holds a copy of the zone, so a hanging disk must not collect them without limit.
+        if is_due && self.threads.running() < MAX_QUEUED_REWRITES {
             self.rewrite(&zone.read());
         }
     }
 
-    fn rewrite(&mut self, data: &ZoneData) {
-        let mut bytes = MAGIC.to_vec();
-        let mut settings = Some(data.settings().clone());
-        for part in data.to_updates() {
-            push_record(
-                &mut bytes,
-                &ZoneMessage { update: Some(part), settings: settings.take(), barrier: 0 }.encode_to_vec(),
-            );
+    /// Closes the writer's queue. Its thread ends once it has written what is queued.
+    fn retire_writer(&mut self) {
+        if let Some(writer) = self.writer.take() {
+            self.previous = Some(writer.thread);
         }
+    }
+
+    /// Starts a new writer, which replaces the file with `data`.
+    fn rewrite(&mut self, data: &ZoneData) {
+        let complete = encode_complete(data);
+        let budget = complete.len().max(COMPACTION_BYTES);
         let (queue, updates) = mpsc::sync_channel(MAX_QUEUED_WRITES);
-        let (directory, previous, budget) =
-            (self.directory.clone(), self.previous.take(), bytes.len().max(COMPACTION_BYTES));
-        let running = self.threads.clone();
+        let directory = self.directory.clone();
+        let previous = self.previous.take();
+        let token = self.threads.token();
         let write = move || {
-            let _running = running;
-            // The thread only writes, so a panic in it has nothing to report.
-            let _ = previous.map(JoinHandle::join);
-            if let Err(error) = write_file(&directory, bytes, &updates) {
+            let _token = token;
+            wait_for_thread(previous);
+            if let Err(error) = write_file(&directory, complete, &updates) {
                 tracing::error!(%error, "failed to save the DNS zone; after a restart without servers, answers will be older");
             }
         };
-        self.last_rewrite = Some(Instant::now());
+        self.next_rewrite = NextRewrite::After(Instant::now() + RETRY_INTERVAL);
         match std::thread::Builder::new().name("dns-zone".into()).spawn(write) {
             Ok(thread) => self.writer = Some(Writer { queue, thread, budget }),
             Err(error) => tracing::error!(%error, "failed to start saving the DNS zone"),
@@ -139,29 +201,66 @@ impl Writer {
     fn append(&mut self, message: &ZoneMessage) -> bool {
         let mut record = Vec::new();
         push_record(&mut record, &message.encode_to_vec());
-        let Some(budget) = self.budget.checked_sub(record.len()) else { return false };
-        self.budget = budget;
+        if record.len() > self.budget {
+            return false;
+        }
+        self.budget -= record.len();
         self.queue.try_send(record).is_ok()
     }
 }
 
 impl Drop for ZoneStore {
     fn drop(&mut self) {
-        let _ = self.writer.take().map(|writer| writer.thread).or(self.previous.take()).map(JoinHandle::join);
+        self.retire_writer();
+        // Each thread waits for the one before it, so this waits for all of them.
+        wait_for_thread(self.previous.take());
     }
+}
+
+fn wait_for_thread(thread: Option<JoinHandle<()>>) {
+    if let Some(thread) = thread {
+        // The thread only writes, so a panic in it has nothing to report.
+        let _ = thread.join();
+    }
+}
+
+/// Returns whether a message holds more than a revision and a barrier.
+fn changes_content(message: &ZoneMessage) -> bool {
+    if message.settings.is_some() {
+        return true;
+    }
+    let Some(update) = &message.update else {
+        return false;
+    };
+    let only_revision = ZoneUpdate { revision: update.revision, ..ZoneUpdate::default() };
+    *update != only_revision
+}
+
+/// Returns the start of a new file: the zone in the messages in which a server would send it.
+fn encode_complete(data: &ZoneData) -> Vec<u8> {
+    let mut bytes = MAGIC.to_vec();
+    // Only the first part carries the settings.
+    let mut settings = Some(data.settings().clone());
+    for part in data.to_updates() {
+        let message = ZoneMessage { update: Some(part), settings: settings.take(), barrier: 0 };
+        push_record(&mut bytes, &message.encode_to_vec());
+    }
+    bytes
 }
 
 /// Replaces the file with `complete`, and then appends `updates` until their queue closes.
 fn write_file(directory: &Path, complete: Vec<u8>, updates: &mpsc::Receiver<Vec<u8>>) -> io::Result<()> {
     let call = hangs::track(SAVING);
     let new = AtomicFile::with_content(directory.join(TEMPORARY_FILE), 0o666, &complete)?;
+    // This function runs for as long as updates are appended, and need not hold a copy of the zone meanwhile.
     drop(complete);
     let mut file = new.commit(&directory.join(FILE))?;
     drop(call);
-    updates.iter().try_for_each(|record| {
+    for record in updates {
         let _call = hangs::track(SAVING);
-        file.write_all(&record)
-    })
+        file.write_all(&record)?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]
