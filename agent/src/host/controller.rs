@@ -18,10 +18,12 @@ use crate::kernel::network::Network;
 use crate::plan::published::PublishedPort;
 use crate::plan::{Family, HostFacts, NodeFacts};
 use fairlead_proto::model::pod_network;
+use fairlead_proto::v1::HostCondition;
 use fairlead_proto::view::{NamespacedName, NodeView, ViewChanges};
 use ipnet::IpNet;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::path::Path;
 use std::sync::Arc;
 use tokio::sync::watch;
 
@@ -67,21 +69,30 @@ pub struct HostController {
     options: Options,
     inputs: Inputs,
     outputs: Outputs,
+    /// The settings that the agent has changed, and the published ports.
     record: Record,
+    /// The record as it was last handed to `disk`.
     saved: Record,
     disk: DiskWorker,
+    /// The snapshot that the facts were derived from. The settings are applied for the same one.
     network: Arc<Network>,
+    /// The host's networks and addresses that overlap the Service ranges.
     overlaps: Vec<Overlap>,
+    /// The other nodes' addresses.
     peers: BTreeSet<IpAddr>,
     /// The ranges of the whole pod network; empty unless this node is part of it.
     pod_network: Vec<IpNet>,
     /// The internal source ranges that the agent's flags give.
     configured_cidrs: Option<Vec<IpNet>>,
-    /// The Service ranges and servers that the facts were derived for.
-    cluster: (Vec<IpNet>, Vec<SocketAddr>),
+    /// The Service ranges that the facts were derived for.
+    service_cidrs: Vec<IpNet>,
+    /// The servers that the facts were derived for.
+    servers: Vec<SocketAddr>,
     /// The families that had rules when the settings were last applied.
     families: Vec<Family>,
+    /// Whether [`Self::update_facts`] has work to do.
     facts_are_stale: bool,
+    /// Whether [`Self::apply`] has work to do.
     settings_are_stale: bool,
 }
 
@@ -101,7 +112,8 @@ impl HostController {
             peers: BTreeSet::new(),
             pod_network: Vec::new(),
             configured_cidrs: None,
-            cluster: Default::default(),
+            service_cidrs: Vec::new(),
+            servers: Vec::new(),
             families: Vec::new(),
             facts_are_stale: true,
             settings_are_stale: true,
@@ -119,6 +131,7 @@ impl HostController {
     /// Waits until an input changes. Cancel safe.
     pub async fn changed(&mut self) {
         let Inputs { network, servers, published, discovered } = &mut self.inputs;
+        // A closed channel never changes again, and is ignored.
         tokio::select! {
             Ok(()) = network.changed() => {}
             Ok(()) = servers.changed() => {}
@@ -132,78 +145,125 @@ impl HostController {
     /// Brings `facts` up to date with the host and the view.
     pub fn update_facts(&mut self, view: &NodeView, touched: &ViewChanges, facts: &mut NodeFacts) -> Invalidated {
         if touched.all || touched.nodes {
-            let others = view.nodes.values().filter(|node| node.name != facts.node_name);
-            let peers: BTreeSet<IpAddr> =
-                others.flat_map(|node| &node.addresses).filter_map(|text| text.parse().ok()).collect();
-            let own =
-                view.nodes.get(&facts.node_name).and_then(pod_network::of_item).filter(|own| !own.cidrs.is_empty());
-            let pod_network = pod_network::parse_cidrs(&own.and_then(|own| own.settings).unwrap_or_default().cidrs);
-            self.facts_are_stale |= touched.all || peers != self.peers || pod_network != self.pod_network;
-            (self.peers, self.pod_network) = (peers, pod_network);
+            self.read_nodes(view, facts);
         }
         // A container's ports are published before its pod is written, so they must not be seen later than its endpoint.
-        self.facts_are_stale |= self.inputs.published.has_changed().unwrap_or(false);
-        self.facts_are_stale |= (&self.cluster.0, &self.cluster.1) != (&facts.service_cidrs, &facts.servers);
-        if !std::mem::take(&mut self.facts_are_stale) {
+        // They are therefore checked here, without waiting for `changed`. A closed channel has no news.
+        let has_new_ports = self.inputs.published.has_changed().unwrap_or(false);
+        let has_new_cluster = self.service_cidrs != facts.service_cidrs || self.servers != facts.servers;
+        let is_stale = self.facts_are_stale || touched.all || has_new_ports || has_new_cluster;
+        if !is_stale {
             return Invalidated::Nothing;
         }
+        self.facts_are_stale = false;
         self.settings_are_stale = true;
-        self.cluster = (facts.service_cidrs.clone(), facts.servers.clone());
+        self.service_cidrs = facts.service_cidrs.clone();
+        self.servers = facts.servers.clone();
         let before = facts.clone();
         self.derive_facts(facts);
-        let with_old_published = HostFacts { published: before.host.published.clone(), ..facts.host.clone() };
-        if facts.node_ips != before.node_ips
-            || facts.local_cidrs != before.local_cidrs
-            || with_old_published != before.host
-        {
-            Invalidated::Everything
-        } else if facts.host.published == before.host.published {
-            Invalidated::Nothing
-        } else {
-            Invalidated::Services(self.outputs.firewall.borrow().0.local.keys().cloned().collect())
-        }
+        self.invalidated_by(&before, facts)
     }
 
+    /// Takes the other nodes' addresses and the pod network from the view. A change makes the facts stale.
+    fn read_nodes(&mut self, view: &NodeView, facts: &NodeFacts) {
+        let others = view.nodes.values().filter(|node| node.name != facts.node_name);
+        let peers: BTreeSet<IpAddr> =
+            others.flat_map(|node| &node.addresses).filter_map(|text| text.parse().ok()).collect();
+
+        // A node is part of the pod network once it has a range of its own.
+        let own = view.nodes.get(&facts.node_name).and_then(pod_network::of_item).filter(|own| !own.cidrs.is_empty());
+        let settings = own.and_then(|own| own.settings).unwrap_or_default();
+        let pod_network = pod_network::parse_cidrs(&settings.cidrs);
+
+        if peers != self.peers || pod_network != self.pod_network {
+            self.facts_are_stale = true;
+        }
+        self.peers = peers;
+        self.pod_network = pod_network;
+    }
+
+    /// Returns the rules that a change of the facts invalidates. Published ports change with every container, but matter
+    /// only to the Services with an endpoint on this host. Any other fact can appear in any rule.
+    fn invalidated_by(&self, before: &NodeFacts, after: &NodeFacts) -> Invalidated {
+        let with_old_published = HostFacts { published: before.host.published.clone(), ..after.host.clone() };
+        if after.node_ips != before.node_ips
+            || after.local_cidrs != before.local_cidrs
+            || with_old_published != before.host
+        {
+            return Invalidated::Everything;
+        }
+        if after.host.published == before.host.published {
+            return Invalidated::Nothing;
+        }
+        let (usage, _) = &*self.outputs.firewall.borrow();
+        Invalidated::Services(usage.local.keys().cloned().collect())
+    }
+
+    /// Takes a new snapshot of the inputs, and writes everything that follows from it to `facts`.
     fn derive_facts(&mut self, facts: &mut NodeFacts) {
         self.read_inputs();
         let network = self.network.clone();
         let by_name = self.inputs.servers.borrow_and_update().clone();
         let servers: Vec<IpAddr> = facts.servers.iter().map(SocketAddr::ip).chain(by_name).collect();
+
         self.follow_node_ip(&servers);
         facts.node_ips = network.node_addresses(&self.advertised());
+
+        // Service rules must not capture the addresses of real hosts.
         self.overlaps = overlap::find(&network, &facts.service_cidrs, &servers);
         facts::protect(&mut facts.host, &self.overlaps, &facts.service_cidrs, &self.peers);
         if self.options.is_ipvs {
             facts.host.other_hosts = facts::infrastructure(&network).chain(servers).chain(self.peers.clone()).collect();
         }
         facts.host.multihomed = facts::multihomed(&network);
+
         let ports = self.record.published.values().flatten().chain(&self.record.discovered);
         facts::publish(&mut facts.host, ports, &network);
         // The host routes between the pod network's containers, so their replies need no masquerading.
         facts.host.container_networks.retain(|net| !self.pod_network.iter().any(|range| range.contains(net)));
+
+        // `local_cidrs` holds only the configured ranges at the first call, and includes the pod network afterwards.
         let configured = self.configured_cidrs.get_or_insert_with(|| facts.local_cidrs.clone());
         facts.local_cidrs = configured.iter().chain(&self.pod_network).copied().collect();
+
+        self.derive_transit_guards(&mut facts.host);
+    }
+
+    /// Plans the guards that restrict forwarding to Service traffic where the agent is the one that enables it.
+    fn derive_transit_guards(&mut self, host: &mut HostFacts) {
+        let network = &self.network;
         // Read here and not by the watching thread, which could see the agent's own writes half done.
-        if let Ok(forwarding) = in_namespace(self.options.namespace.as_deref(), || Forwarding::read(&network)) {
-            forwarding.release(&mut self.record.forwarding, &network);
-            let families = Family::ALL.into_iter().filter(|_| self.options.manage_network);
-            let guard = |family| forwarding.guard(family, &self.record.forwarding, &network);
-            facts.host.transit_guards = families.filter_map(guard).collect();
+        let Ok(forwarding) = in_namespace(self.options.namespace.as_deref(), || Forwarding::read(network)) else {
+            // The guards stay as they are. `apply` logs that the namespace cannot be entered.
+            return;
+        };
+        // Forwarding that the host has enabled meanwhile is not the agent's to guard.
+        forwarding.release(&mut self.record.forwarding, network);
+        host.transit_guards.clear();
+        if self.options.manage_network {
+            for family in Family::ALL {
+                host.transit_guards.extend(forwarding.guard(family, &self.record.forwarding, network));
+            }
         }
     }
 
+    /// Copies the latest network to `self.network`, and the latest published ports to the record.
     fn read_inputs(&mut self) {
         let mut network = self.inputs.network.borrow_and_update().clone();
-        let published = self.inputs.published.borrow_and_update().clone();
-        let published = published.into_iter().map(|(source, ports)| (source.name().to_owned(), ports)).collect();
-        let is_new = std::mem::replace(&mut self.record.published, published) != self.record.published;
+        let by_source = self.inputs.published.borrow_and_update().clone();
+        let published: BTreeMap<_, _> =
+            by_source.into_iter().map(|(source, ports)| (source.name().to_owned(), ports)).collect();
+        let has_new_ports = published != self.record.published;
+        self.record.published = published;
         self.record.discovered = self.inputs.discovered.borrow_and_update().clone();
-        // The first container of a network creates the bridge, and the watching thread may not have seen it yet.
+        // The first container of a network creates the bridge, and the watching thread may not have seen it yet. If this
+        // read fails, that thread's next snapshot brings the bridge.
         let mut containers = self.record.published.values().flatten().map(|port| port.container.ip());
-        if is_new
+        if has_new_ports
             && containers.any(|ip| facts::bridge_network(&network, ip).is_none())
             && let Ok(Ok(fresh)) = in_namespace(self.options.namespace.as_deref(), || RouteSocket::open()?.read())
         {
+            // Netlink does not supply the resolvers.
             network = Network { resolvers: network.resolvers, ..fresh };
         }
         self.network = Arc::new(network);
@@ -216,112 +276,174 @@ impl HostController {
         if !self.options.follows_node_ip || old.is_loopback() || self.network.address(old).is_some() {
             return;
         }
-        let source = |server: &IpAddr| {
-            // Connecting a UDP socket chooses the route and sends nothing.
-            let socket = UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
-            socket.connect((*server, 1)).ok()?;
-            socket.local_addr().ok().map(|address| address.ip())
-        };
-        let of_family = servers.iter().filter(|server| Family::from_ip(**server) == Family::from_ip(old));
-        if let Some(new) = of_family.filter_map(source).find(|ip| self.network.address(*ip).is_some()) {
+        let of_family = servers.iter().copied().filter(|server| Family::from_ip(*server) == Family::from_ip(old));
+        let mut sources = of_family.filter_map(source_address);
+        if let Some(new) = sources.find(|ip| self.network.address(*ip).is_some()) {
             tracing::info!(%old, %new, "the node's address changed");
             self.outputs.node_ip.send_replace(new);
         }
     }
 
+    /// Returns the addresses that the node registers with, primary first.
     fn advertised(&self) -> Vec<IpAddr> {
-        std::iter::once(*self.outputs.node_ip.borrow()).chain(self.options.other_node_ip).collect()
+        let mut addresses = vec![*self.outputs.node_ip.borrow()];
+        addresses.extend(self.options.other_node_ip);
+        addresses
     }
 
     /// Records the requirements of the Services in `names`, or of all Services in the view if `names` is `None`.
     pub fn note_services(&mut self, view: &NodeView, names: Option<&BTreeSet<NamespacedName>>, facts: &NodeFacts) {
-        if names.is_some_and(BTreeSet::is_empty) {
-            return;
+        match names {
+            None => self.note_all_services(view, facts),
+            // Sending would wake the firewall check for nothing.
+            Some(names) if names.is_empty() => {}
+            Some(names) => self.note_changed_services(view, names, facts),
         }
-        self.outputs.bridges.send_if_modified(|inputs| {
-            let mut changed = names.is_none();
-            if changed {
-                inputs.clear_services();
+    }
+
+    fn note_all_services(&mut self, view: &NodeView, facts: &NodeFacts) {
+        self.outputs.bridges.send_modify(|inputs| {
+            inputs.clear_services();
+            for (name, service) in &view.services {
+                inputs.record(name, Some(service));
             }
-            let all = names.is_none().then(|| view.services.keys()).into_iter().flatten();
-            for name in names.into_iter().flatten().chain(all) {
-                changed |= inputs.record(name, view.services.get(name));
-            }
-            changed
         });
-        self.outputs.firewall.send_modify(|(usage, _)| match names {
-            Some(names) => {
-                for name in names {
-                    self.settings_are_stale |= usage.record(name, view.services.get(name), facts);
-                }
+        self.outputs.firewall.send_modify(|(usage, _)| {
+            *usage = Usage::default();
+            for (name, service) in &view.services {
+                usage.record(name, Some(service), facts);
             }
-            None => {
-                (*usage, self.settings_are_stale) = (Usage::default(), true);
-                for (name, service) in &view.services {
-                    usage.record(name, Some(service), facts);
-                }
+        });
+        self.settings_are_stale = true;
+    }
+
+    /// A name that is not in the view stands for a deleted Service.
+    fn note_changed_services(&mut self, view: &NodeView, names: &BTreeSet<NamespacedName>, facts: &NodeFacts) {
+        self.outputs.bridges.send_if_modified(|inputs| {
+            let mut has_changed = false;
+            for name in names {
+                has_changed |= inputs.record(name, view.services.get(name));
+            }
+            has_changed
+        });
+        self.outputs.firewall.send_modify(|(usage, _)| {
+            for name in names {
+                let affects_settings = usage.record(name, view.services.get(name), facts);
+                self.settings_are_stale |= affects_settings;
             }
         });
     }
 
     /// Applies the host settings and reports the conditions. The kernel must hold the rules for `facts` in these families.
     pub fn apply(&mut self, facts: &NodeFacts, families: Vec<Family>) {
-        if !std::mem::take(&mut self.settings_are_stale) && self.families == families {
+        if !self.settings_are_stale && self.families == families {
             return;
         }
+        self.settings_are_stale = false;
         self.families = families;
+
         let advertised = self.advertised();
-        let Self { options, outputs, record, saved, disk, network, .. } = self;
-        let mut save = |record: &Record| {
-            if *record != *saved {
-                let (record_to_save, directory) = (record.clone(), options.state_dir.clone());
-                disk.run(move || {
-                    if let Err(error) = record_to_save.save(&directory) {
-                        tracing::warn!(%error, "cannot record the changed host settings");
-                    }
-                });
-                record.clone_into(saved);
-            }
+        let mut host_conditions = self.apply_settings(facts);
+        host_conditions.push(self.check_node_addresses(&advertised));
+        save_if_changed(&self.record, &mut self.saved, &mut self.disk, &self.options.state_dir);
+
+        let external = self.network.external_addresses().map(|address| address.net.addr());
+        let not_advertised: BTreeSet<IpAddr> = external.filter(|ip| !advertised.contains(ip)).collect();
+        self.outputs.reporter.set_all(host_conditions, &self.overlaps, &Vec::from_iter(not_advertised));
+
+        self.notify_firewall(facts);
+        self.notify_bridges(facts);
+    }
+
+    /// Changes the host's sysctls, routes and routing rules, and returns the conditions of those and of the Service ranges.
+    fn apply_settings(&mut self, facts: &NodeFacts) -> Vec<HostCondition> {
+        let (usage, _) = &*self.outputs.firewall.borrow();
+        let settings = SettingsContext {
+            network: &self.network,
+            facts,
+            usage,
+            families: &self.families,
+            may_change: self.options.manage_network,
+            has_own_routes: self.options.is_ipvs,
         };
-        let shared = outputs.firewall.borrow();
-        let usage = &shared.0;
-        let (may_change, has_own_routes) = (options.manage_network, options.is_ipvs);
-        let settings = SettingsContext { network, facts, usage, families: &self.families, may_change, has_own_routes };
-        let applied = in_namespace(options.namespace.as_deref(), || settings.apply(record, &mut save));
-        let mut host_conditions =
-            applied.inspect_err(|error| tracing::error!(%error, "cannot apply host settings")).unwrap_or_default();
-        if let Ok(uplinks) = in_namespace(options.namespace.as_deref(), || settings.apply_source_routes(record)) {
+        let namespace = self.options.namespace.as_deref();
+        let save = |record: &Record| save_if_changed(record, &mut self.saved, &mut self.disk, &self.options.state_dir);
+        let applied = in_namespace(namespace, || settings.apply(&mut self.record, save));
+        let mut host_conditions = applied.unwrap_or_else(|error| {
+            tracing::error!(%error, "cannot apply host settings");
+            Vec::new()
+        });
+
+        // A failure to enter the namespace has just been logged. The task for source routes reports any other.
+        if let Ok(uplinks) = in_namespace(namespace, || settings.apply_source_routes(&mut self.record)) {
             let uplinks = Some(uplinks.map_err(|error| error.to_string()));
-            outputs.uplinks.send_if_modified(|old| std::mem::replace(old, uplinks.clone()) != uplinks);
+            self.outputs.uplinks.send_if_modified(|current| {
+                let has_changed = *current != uplinks;
+                *current = uplinks;
+                has_changed
+            });
         }
         host_conditions.push(conditions::service_range(&self.overlaps, &usage.conflicts));
-        let forwarded = usage.forwarded.iter().take(conditions::MAX_SERVICES).cloned().collect();
-        drop(shared);
+        host_conditions
+    }
 
-        let is_assigned = |ip: &IpAddr| network.address(*ip).is_some();
-        record.assigned =
-            advertised.iter().copied().filter(|ip| is_assigned(ip) || record.assigned.contains(ip)).collect();
-        host_conditions.push(conditions::node_address(record.assigned.iter().copied().find(|ip| !is_assigned(ip))));
-        save(record);
+    /// Returns the condition that fails if an advertised address has left the host. One that was never on an interface
+    /// is taken to be behind NAT, so the record remembers which ones were.
+    fn check_node_addresses(&mut self, advertised: &[IpAddr]) -> HostCondition {
+        let is_assigned = |ip: &IpAddr| self.network.address(*ip).is_some();
+        let was_ever_assigned = |ip: &IpAddr| is_assigned(ip) || self.record.assigned.contains(ip);
+        self.record.assigned = advertised.iter().copied().filter(was_ever_assigned).collect();
+        let lost = self.record.assigned.iter().copied().find(|ip| !is_assigned(ip));
+        conditions::node_address(lost)
+    }
 
-        let others = network.external_addresses().map(|address| address.net.addr());
-        let others: BTreeSet<IpAddr> = others.filter(|ip| !advertised.contains(ip)).collect();
-        outputs.reporter.set_all(host_conditions, &self.overlaps, &Vec::from_iter(others));
+    /// Tells the firewall task what the installed rules were planned for.
+    fn notify_firewall(&self, facts: &NodeFacts) {
         let context = Context {
-            network: network.clone(),
+            network: self.network.clone(),
             node_ips: facts.node_ips.clone(),
             peers: self.peers.clone(),
-            published: record.published.values().flatten().copied().collect(),
-            is_ipvs: options.is_ipvs,
+            published: self.record.published.values().flatten().copied().collect(),
+            is_ipvs: self.options.is_ipvs,
         };
-        outputs.firewall.send_modify(|shared| shared.1 = Some(context));
+        self.outputs.firewall.send_modify(|(_, current)| *current = Some(context));
+    }
+
+    /// Tells the task for bridges what the installed rules were planned for.
+    fn notify_bridges(&self, facts: &NodeFacts) {
+        let (usage, _) = &*self.outputs.firewall.borrow();
         let host = HostState {
-            network: network.clone(),
+            network: self.network.clone(),
             peers: self.peers.clone(),
             families: self.families.clone(),
             guards: facts.host.transit_guards.clone(),
-            forwarded,
+            forwarded: usage.forwarded.iter().take(conditions::MAX_SERVICES).cloned().collect(),
         };
-        outputs.bridges.send_modify(|inputs| inputs.host = Some(host));
+        self.outputs.bridges.send_modify(|inputs| inputs.host = Some(host));
     }
+}
+
+/// Writes `record` to the state directory, unless it equals what was last `saved`. Waits only briefly for the disk.
+fn save_if_changed(record: &Record, saved: &mut Record, disk: &mut DiskWorker, state_dir: &Path) {
+    if record == saved {
+        return;
+    }
+    let to_save = record.clone();
+    let directory = state_dir.to_owned();
+    disk.run(move || {
+        if let Err(error) = to_save.save(&directory) {
+            tracing::warn!(%error, "cannot record the changed host settings");
+        }
+    });
+    saved.clone_from(record);
+}
+
+/// Returns the address from which this host would reach `server`, or `None` if it has no route there.
+fn source_address(server: IpAddr) -> Option<IpAddr> {
+    const ANY_PORT: u16 = 1;
+    let wildcard = if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
+    let socket = UdpSocket::bind(wildcard).ok()?;
+    // Connecting a UDP socket chooses the route and sends nothing.
+    socket.connect((server, ANY_PORT)).ok()?;
+    Some(socket.local_addr().ok()?.ip())
 }

@@ -37,6 +37,7 @@ pub(crate) use strict_arp::StrictArp;
 use crate::error::{AgentError, run_blocking};
 use crate::kernel::keeper::{self, Inventory};
 use crate::kernel::linux::{RouteSocket, in_namespace, preflight, sysctl};
+use crate::kernel::network::Network;
 use crate::kernel::{KernelError, catalog};
 use crate::plan::published::PublishedPort;
 use conditions::Reporter;
@@ -61,15 +62,21 @@ pub type PublishedBySource = BTreeMap<Source, Vec<PublishedPort>>;
 /// The agent's settings that concern the host.
 #[derive(Clone, Debug)]
 pub struct Options {
+    /// The network namespace to manage; `None` for the process's own.
     pub(crate) namespace: Option<PathBuf>,
     pub(crate) state_dir: PathBuf,
+    /// The start of the names of Fairlead's iptables chains.
     pub(crate) chain_prefix: String,
+    /// Whether the agent may add its accept chain to the host's firewall.
     pub(crate) manage_firewall: bool,
+    /// Whether the agent may change sysctls, routes and bridges. Otherwise it only reports on them.
     pub(crate) manage_network: bool,
     pub(crate) is_ipvs: bool,
     /// Whether IPVS mode runs with a pod network. That has to be routed in any case, so forwarding is enabled.
     pub(crate) routes_pods: bool,
+    /// Whether the node's address was chosen automatically, and may be replaced if it disappears.
     pub(crate) follows_node_ip: bool,
+    /// The node's address in the other IP family.
     pub(crate) other_node_ip: Option<IpAddr>,
     /// Where the tables and chains are entered.
     pub(crate) inventory: Inventory,
@@ -91,7 +98,9 @@ impl Host {
     /// Creates handles that neither inspect nor change the host.
     #[must_use]
     pub fn unmanaged(node_ip: IpAddr) -> Self {
-        let (node_ip, report) = (channel::channel(node_ip).1, Reporter::default().subscribe());
+        // The senders are dropped, so the receivers keep their first values.
+        let (_, node_ip) = channel::channel(node_ip);
+        let report = Reporter::default().subscribe();
         Self { controller: None, node_ip, report, published: channel::Sender::default() }
     }
 
@@ -112,21 +121,13 @@ impl Host {
         tasks: &mut Tasks,
         cancel: &CancellationToken,
     ) -> Result<Self, AgentError> {
-        let (namespace, enables_forwarding) =
-            (options.namespace.clone(), options.routes_pods && options.manage_network);
-        let network = run_blocking(move || {
-            let started = in_namespace(namespace.as_deref(), || {
-                if enables_forwarding && let Err(error) = sysctl::write("ipv4/ip_forward", 1) {
-                    tracing::warn!(%error, "cannot enable forwarding for the pod network");
-                }
-                watch::follow_network()
-            });
-            Ok(started?.map_err(|source| netlink_error("reading addresses and routes", source))?)
-        });
-        let (network, names) = (network.await?, ServerNames::resolve(servers).await);
+        let network = start_network(&options).await?;
+        let names = ServerNames::resolve(servers).await;
+
+        // The engines and the firewall check report their ports only later. Until then the ports of the previous run
+        // stand in, so that a restart leaves the rules unchanged and cuts no connection.
         let record = Record::load(&options.state_dir);
-        let saved = |source: Source| Some((source, record.published.get(source.name())?.clone()));
-        let published = channel::Sender::new(Source::ALL.into_iter().filter_map(saved).collect());
+        let published = channel::Sender::new(saved_published_ports(&record));
         let discovered = channel::Sender::new(record.discovered.clone());
         let inputs = Inputs {
             network,
@@ -134,21 +135,66 @@ impl Host {
             published: published.subscribe(),
             discovered: discovered.subscribe(),
         };
+
+        // Three tasks maintain rules of their own. The controller feeds each through a channel, and all of them add
+        // their conditions to one report.
         let reporter = Reporter::default();
-        let (bridges, bridge_inputs) = channel::channel(bridges::Inputs::default());
+
+        let (to_bridges, bridge_inputs) = channel::channel(bridges::Inputs::default());
         let maintain_bridges = bridges::maintain(options.clone(), bridge_inputs, reporter.clone(), cancel.clone());
         tasks.spawn_infallible("bridges", maintain_bridges);
-        let (uplinks, applied) = channel::channel(None);
-        let mark = source_routes::maintain(options.clone(), applied, reporter.clone(), cancel.clone());
-        tasks.spawn_infallible("source routes", mark);
-        let (node_ip, firewall) = (channel::Sender::new(node_ip), channel::Sender::default());
-        let outputs = Outputs { node_ip, reporter, firewall, bridges, uplinks };
-        let firewall = Firewall::open(options.clone(), outputs.reporter.clone(), discovered).await;
-        tasks.spawn_infallible("firewall", firewall.run(outputs.firewall.subscribe(), cancel.clone()));
+
+        let (to_source_routes, uplinks) = channel::channel(None);
+        let maintain_source_routes =
+            source_routes::maintain(options.clone(), uplinks, reporter.clone(), cancel.clone());
+        tasks.spawn_infallible("source routes", maintain_source_routes);
+
+        // The firewall task also feeds the controller, with the ports that it discovers in the host's NAT rules.
+        let to_firewall = channel::Sender::default();
+        let firewall = Firewall::open(options.clone(), reporter.clone(), discovered).await;
+        tasks.spawn_infallible("firewall", firewall.run(to_firewall.subscribe(), cancel.clone()));
+
         tasks.spawn_infallible("server names", names.run(cancel.clone()));
-        let (node_ip, report) = (outputs.node_ip.subscribe(), outputs.reporter.subscribe());
-        Ok(Self { controller: Some(HostController::new(options, inputs, outputs, record)), node_ip, report, published })
+
+        let (to_node_ip, node_ip) = channel::channel(node_ip);
+        let report = reporter.subscribe();
+        let outputs = Outputs {
+            node_ip: to_node_ip,
+            reporter,
+            firewall: to_firewall,
+            bridges: to_bridges,
+            uplinks: to_source_routes,
+        };
+        let controller = HostController::new(options, inputs, outputs, record);
+        Ok(Self { controller: Some(controller), node_ip, report, published })
     }
+}
+
+/// Enables forwarding if the pod network needs it, and starts following the host's interfaces, addresses and routes.
+async fn start_network(options: &Options) -> Result<channel::Receiver<Network>, AgentError> {
+    let namespace = options.namespace.clone();
+    let enables_forwarding = options.routes_pods && options.manage_network;
+    run_blocking(move || {
+        let followed = in_namespace(namespace.as_deref(), || {
+            if enables_forwarding && let Err(error) = sysctl::write("ipv4/ip_forward", 1) {
+                tracing::warn!(%error, "cannot enable forwarding for the pod network");
+            }
+            watch::follow_network()
+        })?;
+        Ok(followed.map_err(|source| netlink_error("reading addresses and routes", source))?)
+    })
+    .await
+}
+
+/// Returns the ports that each container engine published when `record` was saved.
+fn saved_published_ports(record: &Record) -> PublishedBySource {
+    let mut published = PublishedBySource::new();
+    for source in Source::ALL {
+        if let Some(ports) = record.published.get(source.name()) {
+            published.insert(source, ports.clone());
+        }
+    }
+    published
 }
 
 /// Returns the networks and addresses of this host that overlap the Service ranges. Blocks, and needs no privileges.
@@ -165,15 +211,22 @@ pub fn find_overlaps(ranges: &[IpNet], servers: &[IpAddr]) -> io::Result<Vec<Hos
 /// # Errors
 /// Returns why `nft` or `iptables-save` failed.
 pub fn read_firewall() -> Result<ruleset::Ruleset, String> {
-    firewall::programs::read_rules(false, "KUBE").map(|rules| rules.all)
+    let includes_nat = false;
+    let skipped_chain_prefix = "KUBE";
+    let rules = firewall::programs::read_rules(includes_nat, skipped_chain_prefix)?;
+    Ok(rules.all)
 }
 
 /// Records the IPVS sysctls that are about to be changed, so that [`clean`] can restore them. Blocks.
 pub fn record_ipvs_sysctls(namespace: Option<&Path>, state_dir: &Path) {
     let mut record = Record::load(state_dir);
-    for finding in preflight(namespace).unwrap_or_default().iter().filter(|finding| !finding.is_good()) {
+    // Sysctls that cannot be read have no value to restore.
+    let findings = preflight(namespace).unwrap_or_default();
+    for finding in findings.iter().filter(|finding| !finding.is_good()) {
+        // `net.ipv4.vs.conntrack` becomes `ipv4/vs/conntrack`.
         let path = finding.name.trim_start_matches("net.").replace('.', "/");
         if let Some(value) = finding.found.as_ref().and_then(|value| value.parse().ok()) {
+            // A value that an earlier run recorded is the host's original one.
             record.ipvs_sysctls.entry(path).or_insert(value);
         }
     }
@@ -201,6 +254,7 @@ pub(crate) fn undo_settings(state_dir: &Path) -> Result<(), KernelError> {
     let restore = || {
         settings::undo(Record::load(state_dir))?;
         Record::remove(state_dir)?;
+        // With no interface wanted, this restores all that were changed.
         StrictArp::load(state_dir).apply(&BTreeSet::new())
     };
     restore().map_err(|source| netlink_error("restoring host settings", source))?;

@@ -45,16 +45,20 @@ impl SettingsContext<'_> {
         ]
     }
 
+    /// Enables the forwarding that the installed guards restrict to Service traffic, and disables any other that the
+    /// agent enabled.
     fn apply_forwarding(&self, record: &mut Record, save: impl FnOnce(&Record)) -> HostCondition {
         let guards = self.families.iter().filter_map(|family| self.facts.host.transit_guard(*family));
         let wanted = EnabledForwarding::from_guards(guards);
         // The host may have enabled forwarding since the guards were planned. That must not be undone.
         Forwarding::read(self.network).release(&mut record.forwarding, self.network);
         let before = std::mem::replace(&mut record.forwarding, wanted.clone());
+        // Saved first, or after a crash the next run would take this forwarding for the host's own and not guard it.
         if before != wanted {
             save(record);
         }
         let error = wanted.apply(&before, self.network).err();
+        // The condition reflects what the kernel has. A family in which the host has no address needs no forwarding.
         let now = Forwarding::read(self.network);
         let has_address =
             |family| self.network.addresses.iter().any(|address| Family::from_ip(address.net.addr()) == family);
@@ -62,44 +66,73 @@ impl SettingsContext<'_> {
         conditions::forwarding(disabled, &self.usage.forwarded, error.as_ref())
     }
 
+    /// Adds routes for the Service addresses that have none. Without a route, a local client's `connect` fails before
+    /// any rule can translate the address.
     fn apply_routes(&self) -> HostCondition {
-        let has_default = |family| {
-            let mut defaults = self.network.routes.iter().filter(|route| route.destination.prefix_len() == 0);
-            defaults.any(|route| route.is_main && route.delivers && Family::from_ip(route.destination.addr()) == family)
-        };
-        let unrouted: Vec<Family> = self.families.iter().copied().filter(|family| !has_default(*family)).collect();
-        // Skip external addresses if every family has a default route: there can be one per Service.
-        let external =
-            (!unrouted.is_empty()).then_some(&self.usage.external_ips).into_iter().flat_map(BTreeMap::values);
-        let external = external.flatten().filter(|ip| !self.facts.node_ips.contains(ip)).map(|ip| IpNet::from(*ip));
-        let destinations = self.facts.service_cidrs.iter().copied().chain(external);
-        let is_needed = |net: &IpNet| !self.has_own_routes && self.families.contains(&Family::from_ip(net.addr()));
-        let plan = routes::plan(self.network, &self.facts.node_ips, destinations.filter(is_needed));
+        let plan = routes::plan(self.network, &self.facts.node_ips, self.destinations_to_route().into_iter());
 
+        // An agent that may not change the host still removes the routes of an earlier run.
         let none = BTreeMap::new();
-        let error = set_routes(self.network, if self.may_change { &plan.wanted } else { &none }).err();
-        // With policy routing, the route may be in another table.
-        let elsewhere = |net: &IpNet| {
-            self.network.routes.iter().any(|route| !route.is_main && route.delivers && route.destination.contains(net))
-        };
-        let not_added = plan.wanted.keys().filter(|net| (!self.may_change || error.is_some()) && !elsewhere(net));
-        let missing = plan.unreachable.iter().chain(not_added).next().map(|net| {
-            let mut addresses =
-                self.facts.node_ips.iter().filter(|ip| Family::from_ip(**ip) == Family::from_ip(net.addr()));
-            let name = addresses.find_map(|ip| self.network.name(self.network.address(*ip)?.interface));
-            (*net, format!("ip route replace {net} dev {}", shlex::try_quote(name.unwrap_or("")).unwrap_or_default()))
-        });
-        conditions::route(missing, error.as_ref())
+        let wanted = if self.may_change { &plan.wanted } else { &none };
+        let error = set_routes(self.network, wanted).err();
+
+        // The condition names one destination without a route.
+        let mut missing = plan.unreachable.iter().copied().next();
+        let were_added = self.may_change && error.is_none();
+        if missing.is_none() && !were_added {
+            missing = plan.wanted.keys().copied().find(|net| !self.has_policy_route(net));
+        }
+        conditions::route(missing.map(|net| (net, self.route_command(net))), error.as_ref())
+    }
+
+    /// Returns the Service ranges and external addresses that must have a route.
+    fn destinations_to_route(&self) -> Vec<IpNet> {
+        if self.has_own_routes {
+            return Vec::new();
+        }
+        let mut destinations = self.facts.service_cidrs.clone();
+        // Skip external addresses if every family has a default route: there can be one per Service.
+        if !self.families.iter().all(|family| self.has_default_route(*family)) {
+            let external = self.usage.external_ips.values().flatten().copied();
+            destinations.extend(external.filter(|ip| !self.facts.node_ips.contains(ip)).map(IpNet::from));
+        }
+        destinations.retain(|net| self.families.contains(&Family::from_ip(net.addr())));
+        destinations
+    }
+
+    fn has_default_route(&self, family: Family) -> bool {
+        let mut defaults = self.network.routes.iter().filter(|route| route.destination.prefix_len() == 0);
+        defaults.any(|route| route.is_main && route.delivers && Family::from_ip(route.destination.addr()) == family)
+    }
+
+    /// Returns whether a table other than the main one has a route to `net`, which policy routing may select.
+    fn has_policy_route(&self, net: &IpNet) -> bool {
+        self.network.routes.iter().any(|route| !route.is_main && route.delivers && route.destination.contains(net))
+    }
+
+    /// Returns the command with which an administrator can route `net` to the interface of the node's address.
+    fn route_command(&self, net: IpNet) -> String {
+        let family = Family::from_ip(net.addr());
+        let mut addresses = self.facts.node_ips.iter().filter(|ip| Family::from_ip(**ip) == family);
+        let interface = addresses.find_map(|ip| self.network.name(self.network.address(*ip)?.interface));
+        // Quoting fails only for a NUL byte, which no interface name has.
+        let quoted = shlex::try_quote(interface.unwrap_or("")).unwrap_or_default();
+        format!("ip route replace {net} dev {quoted}")
     }
 
     /// Adds the routing rules that make Service connections follow the host's source rules, and returns its uplinks.
     pub fn apply_source_routes(&self, record: &mut Record) -> io::Result<Vec<source_routes::Uplink>> {
-        let addresses = self.facts.node_ips.iter().chain(self.usage.external_ips.values().flatten()).copied();
-        let addresses = addresses.filter(|ip| self.families.contains(&Family::from_ip(*ip)));
-        let addresses = if self.may_change && !self.has_own_routes { addresses.collect() } else { Vec::new() };
+        // Without addresses, the rules of an earlier run are removed.
+        let mut addresses = Vec::new();
+        if self.may_change && !self.has_own_routes {
+            let all = self.facts.node_ips.iter().chain(self.usage.external_ips.values().flatten()).copied();
+            addresses.extend(all.filter(|ip| self.families.contains(&Family::from_ip(*ip))));
+        }
         source_routes::apply(self.network, &addresses, &mut record.src_valid_mark)
     }
 
+    /// Makes conntrack accept TCP segments that are outside the window.
+    ///
     /// Conntrack does not translate a segment that it considers invalid. The host that receives it replies with a
     /// reset, which ends the connection. A rule could drop the segment, but cannot distinguish it from other programs'
     /// invalid packets.
@@ -109,59 +142,95 @@ impl SettingsContext<'_> {
         if self.may_change && is_strict() {
             written = sysctl::write(CONNTRACK_LIBERAL, 1);
             record.conntrack_liberal = written.is_ok();
-        } else if !self.may_change && std::mem::take(&mut record.conntrack_liberal) {
+        } else if !self.may_change && record.conntrack_liberal {
+            // An earlier run, which was allowed to, has changed the setting.
+            record.conntrack_liberal = false;
             written = sysctl::write(CONNTRACK_LIBERAL, 0);
         }
         conditions::conntrack(is_strict(), written.err().as_ref())
     }
 
+    /// Enables hairpin mode on the bridge ports of endpoints.
+    ///
     /// With `br_netfilter`, a container's packet that a Service sends back to it stays on the bridge. The bridge drops it
     /// unless the container's port is in hairpin mode, which Docker leaves off while its userland proxy is in use.
     fn apply_hairpin(&self, record: &mut Record) -> HostCondition {
+        // A port disappears with its container, and leaves nothing to undo.
         record.hairpin_ports.retain(|port| self.network.interfaces.contains_key(port));
         let has_containers = !self.facts.host.published.is_empty() || !self.usage.own_addresses.is_empty();
         let is_affected = has_containers && sysctl::is_on(BRIDGE_NETFILTER);
         let ports = if is_affected { self.ports_without_hairpin() } else { Vec::new() };
-        for (port, services) in &ports {
-            let enabled = self.may_change.then(|| RouteSocket::open()?.set_hairpin(*port, true));
-            if !matches!(enabled, Some(Ok(()))) {
-                let name = self.network.name(*port).unwrap_or_default();
-                return conditions::hairpin(Some((name, services)), enabled.and_then(Result::err).as_ref());
+        // The condition names the first port that stays without hairpin mode.
+        for port in &ports {
+            let name = self.network.name(port.index).unwrap_or_default();
+            if !self.may_change {
+                return conditions::hairpin(Some((name, &port.services)), None);
             }
-            record.hairpin_ports.insert(*port);
+            let enabled = RouteSocket::open().and_then(|mut socket| socket.set_hairpin(port.index, true));
+            if let Err(error) = enabled {
+                return conditions::hairpin(Some((name, &port.services)), Some(&error));
+            }
+            record.hairpin_ports.insert(port.index);
         }
         conditions::hairpin(None, None)
     }
 
-    /// The bridge ports that lack hairpin mode and lead to an endpoint, with the endpoint's Services.
-    fn ports_without_hairpin(&self) -> Vec<(u32, BTreeSet<NamespacedName>)> {
+    /// Returns the bridge ports that lack hairpin mode and lead to an endpoint.
+    fn ports_without_hairpin(&self) -> Vec<EndpointPort> {
+        let containers = self.services_by_container();
+        if containers.is_empty() {
+            return Vec::new();
+        }
+        // Without a socket no port can be examined. The next change of the settings tries again.
+        let Ok(mut socket) = RouteSocket::open() else { return Vec::new() };
+
+        let mut ports = Vec::new();
+        for (index, interface) in &self.network.interfaces {
+            let Some(port) = interface.port else { continue };
+            let is_on_bridge =
+                |ip: &IpAddr| self.network.connected(*ip).is_some_and(|own| own.interface == port.bridge);
+            if port.hairpin || !containers.keys().any(is_on_bridge) {
+                continue;
+            }
+            // A port has no address itself. The namespace at its other end tells which container it leads to.
+            let Some(namespace) = port.peer_namespace else { continue };
+            // This fails if the container has just ended.
+            let Ok(addresses) = socket.peer_addresses(namespace) else { continue };
+            if let Some(services) = addresses.iter().filter(|ip| is_on_bridge(ip)).find_map(|ip| containers.get(ip)) {
+                ports.push(EndpointPort { index: *index, services: services.clone() });
+            }
+        }
+        ports
+    }
+
+    /// Returns the addresses of this host's containers that are endpoints, with their Services.
+    fn services_by_container(&self) -> BTreeMap<IpAddr, BTreeSet<NamespacedName>> {
         let mut containers: BTreeMap<IpAddr, BTreeSet<NamespacedName>> = BTreeMap::new();
+        // Endpoints that are a published port, and so have the host's address.
+        let published = &self.facts.host.published;
         for (service, endpoints) in &self.usage.local {
             for (protocol, endpoint) in endpoints.targets.keys() {
-                if let Some(container) = self.facts.host.published.container(*protocol, *endpoint, &self.facts.node_ips)
-                {
+                if let Some(container) = published.container(*protocol, *endpoint, &self.facts.node_ips) {
                     containers.entry(container.ip()).or_default().insert(service.clone());
                 }
             }
         }
+        // Endpoints with an address of their own.
         for (service, addresses) in &self.usage.own_addresses {
             for ip in addresses.keys() {
                 containers.entry(*ip).or_default().insert(service.clone());
             }
         }
-        let on_bridge = |ip: &IpAddr, bridge| self.network.connected(*ip).is_some_and(|own| own.interface == bridge);
-        let Some(Ok(mut socket)) = (!containers.is_empty()).then(RouteSocket::open) else { return Vec::new() };
-        let ports = self.network.interfaces.iter().filter_map(|(index, interface)| {
-            let port = interface.port.filter(|port| !port.hairpin)?;
-            containers.keys().find(|ip| on_bridge(ip, port.bridge))?;
-            // This fails if the container has just ended.
-            let addresses = socket.peer_addresses(port.peer_namespace?).ok()?;
-            let services =
-                addresses.iter().filter(|ip| on_bridge(ip, port.bridge)).find_map(|ip| containers.get(ip))?;
-            Some((*index, services.clone()))
-        });
-        ports.collect()
+        containers
     }
+}
+
+/// A bridge port that leads to a container with an endpoint.
+struct EndpointPort {
+    /// The port's interface index.
+    index: u32,
+    /// The Services that the container is an endpoint of.
+    services: BTreeSet<NamespacedName>,
 }
 
 /// Adds and deletes routes so that Fairlead's routes are exactly `wanted`.
@@ -171,11 +240,18 @@ fn set_routes(network: &Network, wanted: &BTreeMap<IpNet, routes::Via>) -> io::R
         return Ok(());
     }
     let mut socket = RouteSocket::open()?;
-    for (net, _) in installed.iter().filter(|(net, via)| via.is_none() || wanted.get(net) != via.as_ref()) {
-        socket.delete_route(*net)?;
+    for (net, via) in &installed {
+        let is_wanted = via.is_some() && wanted.get(net) == via.as_ref();
+        if !is_wanted {
+            socket.delete_route(*net)?;
+        }
     }
-    for (net, (interface, source)) in wanted.iter().filter(|(net, via)| installed.get(net) != Some(&Some(**via))) {
-        socket.add_route(*net, *interface, *source)?;
+    for (net, via) in wanted {
+        let is_installed = installed.get(net) == Some(&Some(*via));
+        if !is_installed {
+            let (interface, source) = *via;
+            socket.add_route(*net, interface, source)?;
+        }
     }
     Ok(())
 }
@@ -187,6 +263,7 @@ fn set_routes(network: &Network, wanted: &BTreeMap<IpNet, routes::Via>) -> io::R
 pub fn undo(mut record: Record) -> io::Result<()> {
     let mut socket = RouteSocket::open()?;
     let network = socket.read()?;
+    // Forwarding that the host has enabled meanwhile stays on.
     Forwarding::read(&network).release(&mut record.forwarding, &network);
     EnabledForwarding::default().apply(&record.forwarding, &network)?;
     set_routes(&network, &BTreeMap::new())?;
@@ -194,11 +271,19 @@ pub fn undo(mut record: Record) -> io::Result<()> {
     if record.conntrack_liberal {
         sysctl::write(CONNTRACK_LIBERAL, 0)?;
     }
-    for (path, value) in
-        record.ipvs_sysctls.iter().filter(|(path, _)| path.starts_with("ipv4/vs/") && !path.contains('.'))
-    {
-        sysctl::read(path).map_or(Ok(()), |_| sysctl::write(path, *value))?;
+    for (path, value) in &record.ipvs_sysctls {
+        // The paths come from a file, which must not be able to name any other sysctl.
+        let is_ipvs_sysctl = path.starts_with("ipv4/vs/") && !path.contains('.');
+        // The sysctl is gone if the IPVS module has been unloaded.
+        if is_ipvs_sysctl && sysctl::read(path).is_some() {
+            sysctl::write(path, *value)?;
+        }
     }
-    let is_port = |index: &&u32| network.interfaces.get(index).is_some_and(|interface| interface.port.is_some());
-    record.hairpin_ports.iter().filter(is_port).try_for_each(|port| socket.set_hairpin(*port, false))
+    for index in &record.hairpin_ports {
+        let is_still_a_port = network.interfaces.get(index).is_some_and(|interface| interface.port.is_some());
+        if is_still_a_port {
+            socket.set_hairpin(*index, false)?;
+        }
+    }
+    Ok(())
 }

@@ -13,6 +13,7 @@ use crate::host::Options;
 use crate::host::conditions::{self, FIREWALL, Reporter};
 use crate::host::usage::Usage;
 use crate::kernel::linux::{NftablesWatch, in_namespace, spawn_in_namespace};
+use crate::kernel::time_budget::TimeBudget;
 use crate::kernel::{KernelError, catalog, keeper};
 use crate::last_error::LastError;
 use crate::plan::published::PublishedPort;
@@ -47,10 +48,18 @@ const CHECK_BURST: Duration = Duration::from_secs(3);
 /// The Services' requirements, and the node's context once the first rules are installed.
 type Input = watch::Receiver<(Usage, Option<Context>)>;
 
+/// The firewall's rules as last read. They are valid until the firewall changes.
+struct CachedRules {
+    rules: Arc<Rules>,
+    /// Whether the NAT tables were read too.
+    has_nat: bool,
+}
+
 /// The task that maintains the accept chain and checks the host's firewall.
 pub struct Firewall {
     options: Options,
     reporter: Reporter,
+    /// Receives the published ports that a check finds in the host's NAT rules.
     discovered: watch::Sender<Vec<PublishedPort>>,
     accept_chains: Arc<Mutex<AcceptChains>>,
 }
@@ -74,6 +83,7 @@ impl Firewall {
             }
         };
         cancel.run_until_cancelled(work).await;
+        // The work also ends if the input closes, but the task must last until it is cancelled.
         cancel.cancelled().await;
     }
 
@@ -84,9 +94,11 @@ impl Firewall {
         loop {
             let started = Instant::now();
             self.sync_accept_chains(&mut last_error).await;
+            // Neither the end of a failure nor a change to iptables-legacy is announced.
             let must_poll = last_error.get().is_some() || self.has_legacy_tables().await;
             changes.send_replace(());
             let elapsed = started.elapsed();
+            // However often the firewall changes, syncing takes at most half of the time.
             sleep(MIN_PAUSE.max(elapsed)).await;
             let interval = if must_poll { LEGACY_INTERVAL.max(elapsed * POLL_FACTOR) } else { RESYNC_INTERVAL };
             // A legacy table can appear at any time. Checking for one only reads a file.
@@ -106,6 +118,7 @@ impl Firewall {
         }
     }
 
+    /// Restores the accept chain. Logs a failure unless it repeats `last_error`.
     async fn sync_accept_chains(&self, last_error: &mut LastError) {
         let chains = self.accept_chains.clone();
         let synced = self.in_namespace(move || chains.locked().sync().map_err(io::Error::other)).await;
@@ -114,6 +127,7 @@ impl Firewall {
         }
     }
 
+    /// Returns whether iptables-legacy is in use.
     async fn has_legacy_tables(&self) -> bool {
         // If the namespace cannot be entered, `sync_accept_chains` logs that.
         self.in_namespace(keeper::has_legacy_tables).await.unwrap_or(false)
@@ -131,6 +145,7 @@ impl Firewall {
             }
         };
         let own_chains = format!("{}-", self.options.chain_prefix);
+        // Waiting blocks, so it has a thread of its own, which ends once the receiver is dropped.
         let forward = move || {
             while !sender.is_closed() {
                 match socket.wait_for_foreign_change(|chain| chain.starts_with(&own_chains)) {
@@ -139,6 +154,7 @@ impl Firewall {
                     Ok(false) => {}
                     Err(error) => return tracing::warn!(%error, "cannot follow changes to the host's firewall"),
                 }
+                // Take a burst of notifications in one wakeup.
                 std::thread::sleep(MIN_PAUSE);
             }
         };
@@ -150,60 +166,82 @@ impl Firewall {
 
     /// Checks the Services against the firewall whenever either changes.
     async fn check_loop(&self, mut input: Input, mut changes: watch::Receiver<()>) {
-        let mut budget = crate::kernel::time_budget::TimeBudget::new(PAUSE_FACTOR, CHECK_BURST, Instant::now().into());
-        // The rules as last read, and whether they include the NAT tables.
-        let mut cached: Option<(Arc<Rules>, bool)> = None;
-        let mut is_stale = changes.changed().await.is_ok();
+        let mut budget = TimeBudget::new(PAUSE_FACTOR, CHECK_BURST, Instant::now().into());
+        let mut cached = None;
+        // The first signal says that the accept chain has been synced. It cannot fail: the sender outlives this loop.
+        let _ = changes.changed().await;
         loop {
             let started = Instant::now();
-            is_stale |= changes.has_changed().unwrap_or(false);
-            changes.mark_unchanged();
-            if std::mem::take(&mut is_stale) {
+            // The firewall may have changed too, if it was the input that woke the loop.
+            if changes.has_changed().unwrap_or(false) {
                 cached = None;
             }
+            changes.mark_unchanged();
             if let Err(error) = self.check(&mut input, &mut cached).await {
                 let message = format!("the firewall cannot be read: {error}");
                 let unknown = conditions::without_fix(FIREWALL, HostConditionState::Unknown, "Unreadable", &message);
                 self.reporter.set_conditions(vec![unknown]);
             }
             let elapsed = started.elapsed();
+            // Checking a large firewall is slow, so the checks get only a share of the time.
             let next = budget.spend(elapsed, MAX_PAUSE.min(elapsed * PAUSE_FACTOR), Instant::now().into());
             sleep_until(Instant::from(next).max(started + MIN_PAUSE)).await;
             tokio::select! {
-                Ok(()) = changes.changed() => is_stale = true,
+                Ok(()) = changes.changed() => cached = None,
                 Ok(()) = input.changed() => {}
                 else => return,
             }
         }
     }
 
-    async fn check(&self, input: &mut Input, cached: &mut Option<(Arc<Rules>, bool)>) -> Result<(), String> {
-        let (endpoints, context) = {
-            let (usage, context) = &*input.borrow_and_update();
-            let context = context.clone().unwrap_or_default();
-            (probes::unmapped_endpoints(usage, &context), context)
-        };
+    /// Evaluates sample packets of the Services against the firewall's rules, and reports the result. Also publishes
+    /// the ports that the NAT rules map to containers.
+    async fn check(&self, input: &mut Input, cached: &mut Option<CachedRules>) -> Result<(), String> {
+        // The input is borrowed only briefly, because that blocks the reconcile loop.
+        let context;
+        let unmapped;
+        {
+            let (usage, latest_context) = &*input.borrow_and_update();
+            context = latest_context.clone().unwrap_or_default();
+            unmapped = probes::unmapped_endpoints(usage, &context);
+        }
+        // An endpoint that no engine accounts for may be a port that a DNAT rule leads to a container on a bridge.
         let needs_nat =
-            !endpoints.is_empty() && context.network.interfaces.values().any(|interface| interface.is_bridge);
-        let rules = match cached.as_ref().filter(|(_, has_nat)| *has_nat || !needs_nat) {
-            Some((rules, _)) => rules.clone(),
-            None => {
-                let prefix = self.options.chain_prefix.clone();
-                let read = self.in_namespace(move || programs::read_rules(needs_nat, &prefix)).await;
-                let rules = Arc::new(read.map_err(|error| error.to_string())??);
-                *cached = Some((rules.clone(), needs_nat));
-                rules
-            }
-        };
-        let discovered = probes::discover_published(&endpoints, &context, &rules.all);
-        let (probes, is_partial) = {
-            let usage = &input.borrow().0;
-            (probes::probes(usage, &context, &discovered.iter().copied().collect()), usage.samples_are_partial)
-        };
-        self.discovered.send_if_modified(|old| std::mem::replace(old, discovered.clone()) != discovered);
-        let evaluate = move || probes::condition(&probes, &rules.all, &rules.native, is_partial);
-        self.reporter.set_conditions(vec![spawn_blocking(evaluate).await.map_err(|error| error.to_string())?]);
+            !unmapped.is_empty() && context.network.interfaces.values().any(|interface| interface.is_bridge);
+        let rules = self.read_rules(cached, needs_nat).await?;
+        let discovered = probes::discover_published(&unmapped, &context, &rules.all);
+
+        let samples;
+        let is_partial;
+        {
+            let (usage, _) = &*input.borrow();
+            samples = probes::probes(usage, &context, &discovered.iter().copied().collect());
+            is_partial = usage.samples_are_partial;
+        }
+        self.discovered.send_if_modified(|current| {
+            let has_changed = *current != discovered;
+            *current = discovered;
+            has_changed
+        });
+
+        let evaluate = move || probes::condition(&samples, &rules.all, &rules.native, is_partial);
+        let condition = spawn_blocking(evaluate).await.map_err(|error| error.to_string())?;
+        self.reporter.set_conditions(vec![condition]);
         Ok(())
+    }
+
+    /// Returns the cached rules if they include all that is needed, and otherwise reads and caches them.
+    async fn read_rules(&self, cached: &mut Option<CachedRules>, needs_nat: bool) -> Result<Arc<Rules>, String> {
+        if let Some(cached) = cached
+            && (cached.has_nat || !needs_nat)
+        {
+            return Ok(cached.rules.clone());
+        }
+        let prefix = self.options.chain_prefix.clone();
+        let read = self.in_namespace(move || programs::read_rules(needs_nat, &prefix)).await;
+        let rules = Arc::new(read.map_err(|error| error.to_string())??);
+        *cached = Some(CachedRules { rules: rules.clone(), has_nat: needs_nat });
+        Ok(rules)
     }
 
     /// Runs blocking work in the rules' network namespace.
