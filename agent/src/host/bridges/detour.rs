@@ -16,6 +16,7 @@ use crate::plan::iptables::rule::service_flow_match;
 /// The packet mark of a reply, next to those that select virtual servers. A whole byte, so that no other program's
 /// packets have it by chance.
 const MARK: u32 = u32::from_be_bytes([MARK_BYTE, 0, 0, 0]);
+/// The top byte of [`MARK`], which also identifies its routing rules.
 pub const MARK_BYTE: u8 = 0x7e;
 const MASK: u32 = 0xff00_0000;
 /// The table with the route to the IPVS device.
@@ -24,21 +25,27 @@ pub const ROUTING_TABLE: u32 = 17_400;
 /// The rules of one family.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Detour {
+    /// The rules that mark replies.
     prerouting: Vec<String>,
+    /// The guard, and the rule that clears the mark.
     forward: Vec<String>,
 }
 
-/// Returns the rules of a family, or `None` if it needs none. The guard needs the `physdev` match, which would load
-/// `br_netfilter` and so turn it on; it is left out unless that module `is_loaded`.
-pub fn plan(family: Family, bridges: &[Bridge], is_loaded: bool) -> Option<Detour> {
+/// Returns the rules of a family, or `None` if it needs none.
+///
+/// The guard drops what a host that forwards only Service traffic would route from a bridge back to it. It needs the
+/// `physdev` match, which would load `br_netfilter` and so turn it on; it is left out unless the host `has_br_netfilter`.
+pub fn plan(family: Family, bridges: &[Bridge], has_br_netfilter: bool) -> Option<Detour> {
     let mut prerouting = Vec::new();
     let mut forward = Vec::new();
     for Bridge { name, rerouted, guarded, .. } in bridges {
+        // Mark the replies of masqueraded Service connections.
         if rerouted.contains(&family) {
             let reply = format!("-m conntrack --ctstate SNAT --ctdir REPLY {}", service_flow_match());
             prerouting.push(format!("-i {name} {reply} -j MARK --set-xmark {MARK:#x}/{MASK:#x}"));
         }
-        if guarded.contains(&family) && is_loaded {
+        // Drop packets that are routed rather than bridged, unless their connection is established or a Service's.
+        if guarded.contains(&family) && has_br_netfilter {
             forward.push(format!(
                 "-i {name} -o {name} -m physdev ! --physdev-is-bridged -m conntrack ! --ctstate RELATED,ESTABLISHED \
                  -m connmark ! --mark {SERVICE_FLOW_MARK:#x}/{SERVICE_FLOW_MARK:#x} -j DROP"
@@ -48,7 +55,11 @@ pub fn plan(family: Family, bridges: &[Bridge], is_loaded: bool) -> Option<Detou
     if !prerouting.is_empty() {
         forward.push(format!("-m mark --mark {MARK:#x}/{MASK:#x} -j MARK --set-xmark 0x0/{MASK:#x}"));
     }
-    (!forward.is_empty()).then_some(Detour { prerouting, forward })
+    // Any prerouting rule comes with a forward rule, so both are empty here.
+    if forward.is_empty() {
+        return None;
+    }
+    Some(Detour { prerouting, forward })
 }
 
 /// Returns the routing rule for [`MARK`]. Only local addresses take precedence.

@@ -15,8 +15,10 @@ use std::io;
 /// The rules that are wanted, and their keepers.
 pub struct Installer {
     inventory: Inventory,
+    /// The rules of nftables and iptables mode.
     table: Option<Table>,
     table_keeper: TableKeeper,
+    /// The rules of IPVS mode, for the families that need any.
     detours: BTreeMap<Family, Detour>,
     chain_keepers: BTreeMap<Family, ChainKeeper>,
     /// Whether detours that are not wanted, such as those of an earlier run, are known to be gone.
@@ -41,10 +43,17 @@ impl Installer {
     }
 
     /// Sets the bridges for which [`Self::sync`] installs the rules of IPVS mode.
-    pub fn want_detours(&mut self, bridges: &[Bridge], is_loaded: bool) {
-        let plan = |family| Some((family, detour::plan(family, bridges, is_loaded)?));
-        let detours: BTreeMap<_, _> = Family::ALL.into_iter().filter_map(plan).collect();
-        self.is_tidy &= detours == self.detours;
+    /// `has_br_netfilter` says whether that module is loaded, which some rules need and none may cause.
+    pub fn want_detours(&mut self, bridges: &[Bridge], has_br_netfilter: bool) {
+        let mut detours = BTreeMap::new();
+        for family in Family::ALL {
+            if let Some(detour) = detour::plan(family, bridges, has_br_netfilter) {
+                detours.insert(family, detour);
+            }
+        }
+        if detours != self.detours {
+            self.is_tidy = false;
+        }
         self.chain_keepers.retain(|family, _| detours.contains_key(family));
         self.detours = detours;
     }
@@ -52,6 +61,7 @@ impl Installer {
     /// Installs what is missing, and removes what is not wanted.
     pub fn sync(&mut self) -> Result<(), KernelError> {
         self.table_keeper.sync(self.table.as_ref())?;
+        // The usual case: there are no detours to check, so iptables need not run.
         if self.is_tidy && self.detours.is_empty() {
             return Ok(());
         }
@@ -73,6 +83,8 @@ pub fn remove_routes() -> Result<(), KernelError> {
     sync_routes(&BTreeMap::new())
 }
 
+/// Gives each family whose detour marks replies a routing rule and a route to the IPVS device, and removes those of the
+/// others.
 fn sync_routes(detours: &BTreeMap<Family, Detour>) -> Result<(), KernelError> {
     let sync = || -> io::Result<()> {
         let mut socket = RouteSocket::open()?;

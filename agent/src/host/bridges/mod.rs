@@ -60,6 +60,7 @@ struct Frontend {
 pub(super) struct Inputs {
     /// `None` until the data plane has installed its first rules.
     pub(super) host: Option<HostState>,
+    /// The external frontends of each Service that has any.
     frontends: BTreeMap<NamespacedName, Vec<Frontend>>,
 }
 
@@ -71,6 +72,7 @@ pub(super) struct HostState {
     pub(super) peers: BTreeSet<IpAddr>,
     /// The families that have rules.
     pub(super) families: Vec<Family>,
+    /// The data plane's rules that restrict forwarding to Service traffic.
     pub(super) guards: Vec<TransitGuard>,
     /// The Services that a failure would affect.
     pub(super) forwarded: Vec<NamespacedName>,
@@ -82,17 +84,21 @@ impl Inputs {
         let item = service.map(ServiceView::item).unwrap_or_default();
         let ips = item.external_ips.iter().chain(&item.load_balancer_ips).filter_map(|ip| ip.parse::<IpAddr>().ok());
         let is_restricted = item.external_local || !item.load_balancer_source_ranges.is_empty();
-        let on_each_port = |ip| {
-            item.ports.iter().filter_map(move |port| {
-                let address = SocketAddr::new(ip, port.port.try_into().ok()?);
-                Some(Frontend { address, protocol: Protocol::from_kubernetes(&port.protocol)?, is_restricted })
-            })
-        };
-        let frontends: Vec<Frontend> = ips.flat_map(on_each_port).collect();
+        let mut frontends = Vec::new();
+        for ip in ips {
+            for port in &item.ports {
+                // The servers validate Services, and what is not valid has no rules in the data plane either.
+                let Ok(number) = u16::try_from(port.port) else { continue };
+                let Some(protocol) = Protocol::from_kubernetes(&port.protocol) else { continue };
+                frontends.push(Frontend { address: SocketAddr::new(ip, number), protocol, is_restricted });
+            }
+        }
         if frontends.is_empty() {
             return self.frontends.remove(name).is_some();
         }
-        self.frontends.insert(name.clone(), frontends.clone()) != Some(frontends)
+        let has_changed = self.frontends.get(name) != Some(&frontends);
+        self.frontends.insert(name.clone(), frontends);
+        has_changed
     }
 
     /// Forgets all Services.
@@ -112,13 +118,16 @@ pub(super) async fn maintain(
     // `None` before the first pass, and after one that did not return it.
     let mut state: Option<State> = None;
     let mut last_error = LastError::default();
-    let mut has_changed = cancel.run_until_cancelled(inputs.wait_for(|inputs| inputs.host.is_some())).await.is_some();
+    // The rules are planned for those of the data plane, so nothing is touched before these are installed.
+    let first_inputs = inputs.wait_for(|inputs| inputs.host.is_some());
+    let mut must_read_inputs = cancel.run_until_cancelled(first_inputs).await.is_some();
     while !cancel.is_cancelled() {
         let started = Instant::now();
         let mut current = state.take().unwrap_or_else(|| State::new(&options.inventory));
-        if has_changed {
+        if must_read_inputs {
             current.read_inputs(&inputs.borrow_and_update());
         }
+        // The state moves to the blocking thread, and comes back with the result.
         let sync = {
             let options = options.clone();
             move || (current.sync(&options), current)
@@ -133,6 +142,7 @@ pub(super) async fn maintain(
             state = Some(current);
         }
         let is_idle = state.as_ref().is_some_and(State::is_idle);
+        // Yields whether the inputs have changed. The pause gathers a burst of changes into one pass.
         let wait = async {
             tokio::time::sleep(CHECK_INTERVAL.min(started.elapsed() * PAUSE_FACTOR)).await;
             tokio::select! {
@@ -141,10 +151,13 @@ pub(super) async fn maintain(
                 else => std::future::pending().await,
             }
         };
-        has_changed = cancel.run_until_cancelled(wait).await == Some(true) || state.is_none();
+        let has_changed = cancel.run_until_cancelled(wait).await.unwrap_or(false);
+        // A new state starts without inputs.
+        must_read_inputs = has_changed || state.is_none();
     }
 }
 
+/// What the task keeps from one pass to the next.
 struct State {
     host: HostState,
     frontends: BTreeSet<Frontend>,
@@ -155,6 +168,7 @@ struct State {
     /// Whether the data plane was iptables at the last sync.
     is_iptables: bool,
     installer: Installer,
+    /// When the last installation ended, with or without success.
     installed_at: Instant,
     /// The error of the last installation.
     failure: LastError,
@@ -177,18 +191,22 @@ impl State {
         }
     }
 
+    /// Copies the inputs, and makes the next pass plan the rules again.
     fn read_inputs(&mut self, inputs: &Inputs) {
         self.host = inputs.host.clone().unwrap_or_default();
+        // There can be many frontends, and most hosts have no bridge that needs them.
         let frontends = inputs.frontends.values().flatten().copied();
         self.frontends = if self.has_bridges() { frontends.collect() } else { BTreeSet::new() };
         self.links = None;
         self.bridges = None;
     }
 
+    /// Returns whether the host has a bridge that may need rules.
     fn has_bridges(&self) -> bool {
         self.host.network.interfaces.values().any(select::is_candidate)
     }
 
+    /// Returns whether there is nothing to check or retry until the inputs change.
     fn is_idle(&self) -> bool {
         !self.has_bridges() && self.failure.get().is_none()
     }
@@ -203,12 +221,18 @@ impl State {
             }
         }
         let bridges = self.bridges.as_ref()?;
-        self.has_reported |= bridges.iter().any(|bridge| !bridge.rerouted.is_empty());
+        if bridges.iter().any(|bridge| !bridge.rerouted.is_empty()) {
+            self.has_reported = true;
+        }
+        if !self.has_reported {
+            return None;
+        }
         let obstacle =
             if options.manage_network { self.failure.get().map(Obstacle::Error) } else { Some(Obstacle::Unmanaged) };
-        self.has_reported.then(|| condition(bridges, obstacle, &self.host.forwarded))
+        Some(condition(bridges, obstacle, &self.host.forwarded))
     }
 
+    /// Finds the bridges, plans their rules again if anything has changed, and makes the kernel hold these rules.
     fn install(&mut self, options: &Options) -> Result<(), KernelError> {
         if self.links.is_none() && self.has_bridges() {
             let links = RouteSocket::open().and_then(|mut socket| socket.links());
@@ -217,11 +241,19 @@ impl State {
         let none = BTreeMap::new();
         let links = self.links.as_ref().unwrap_or(&none);
         let bridges = select::bridges(links, read_sysctls(), &self.host);
+
+        // The options tell only IPVS mode from the other two. The data plane has installed its rules by now, so if its
+        // nftables table is missing, they are in iptables. Without bridges the mode does not matter.
         let is_iptables = !options.is_ipvs && !bridges.is_empty() && !has_nftables_data_plane()?;
-        if self.bridges.as_ref() != Some(&bridges) || self.is_iptables != is_iptables {
+
+        let is_planned = self.bridges.as_ref() == Some(&bridges) && self.is_iptables == is_iptables;
+        if !is_planned {
+            // Planning for no bridges removes the rules of an earlier run. The condition still needs the real ones.
             let managed = if options.manage_network { &bridges[..] } else { &[] };
             if options.is_ipvs {
-                self.installer.want_detours(managed, read_sysctls().is_loaded);
+                // One of these rules would load `br_netfilter` and so turn it on. It is left out unless that is loaded.
+                let has_br_netfilter = read_sysctls().is_loaded;
+                self.installer.want_detours(managed, has_br_netfilter);
             } else {
                 let own_macs = select::own_macs(links);
                 self.installer.want_table(table::plan(managed, &own_macs, &self.frontends, is_iptables));
@@ -237,6 +269,7 @@ fn has_nftables_data_plane() -> Result<bool, KernelError> {
     keeper::table_exists(TableId { family: TableFamily::Ip, name: crate::plan::nftables::structure::TABLE })
 }
 
+/// Reads the settings of `br_netfilter`. Its sysctls exist only while the module is loaded.
 fn read_sysctls() -> Sysctls {
     let is_on = |name: &str| sysctl::is_on(&format!("bridge/bridge-nf-{name}"));
     let ipv4 = sysctl::read(super::watch::BRIDGE_NETFILTER);
@@ -250,10 +283,14 @@ fn read_sysctls() -> Sysctls {
 /// Why the rules are not installed.
 #[derive(Clone, Copy)]
 enum Obstacle<'a> {
+    /// The agent may not change the host.
     Unmanaged,
+    /// The installation failed with this message.
     Error(&'a str),
 }
 
+/// Returns the condition, which fails if a bridge drops Service traffic and an `obstacle` keeps the remedy away.
+/// `forwarded` lists the Services that are then affected.
 fn condition(bridges: &[Bridge], obstacle: Option<Obstacle<'_>>, forwarded: &[NamespacedName]) -> HostCondition {
     // A bridge in promiscuous mode also passes the frame to the host, which routes it.
     let affected = bridges.iter().find(|bridge| !bridge.rerouted.is_empty() && !bridge.is_promiscuous);

@@ -44,37 +44,76 @@ pub fn is_candidate(interface: &Interface) -> bool {
 
 /// Returns the bridges that need any rule.
 pub fn bridges(links: &BTreeMap<u32, Link>, sysctls: Sysctls, host: &HostState) -> Vec<Bridge> {
-    let describe = |(index, link): (&u32, &Link)| {
-        let is_vlan = link.kind == "vlan" && sysctls.includes_vlans;
-        let bridge_index = if is_vlan { link.parent } else { *index };
-        host.network.interfaces.get(&bridge_index).filter(|interface| is_candidate(interface))?;
-        let own_calls = links.get(&bridge_index)?.calls_netfilter;
-        let calls = Family::ALL.into_iter().zip(sysctls.calls.into_iter().zip(own_calls));
-        let active = calls.filter(|(_, (all, own))| sysctls.is_loaded && (*all || *own)).map(|(family, _)| family);
-        let filtered: Vec<Family> = active.filter(|family| host.families.contains(family)).collect();
-        let has_uplink = links.values().any(|port| port.master == bridge_index && !GUEST_PORTS.contains(&&*port.kind));
-        let rerouted = filtered.iter().copied().filter(|family| reaches_hosts(host, *index, *family, has_uplink));
-        let guards = host.guards.iter().filter(|guard| {
-            guard.bridges.contains(&link.name) && guard.interfaces.as_ref().is_none_or(|all| all.contains(&link.name))
-        });
-        Some(Bridge {
-            index: *index,
-            name: Some(link.name.clone()).filter(|name| is_rule_safe_name(name))?,
-            mac: link.mac?,
-            is_promiscuous: link.is_promiscuous,
-            rerouted: rerouted.collect(),
-            guarded: guards.map(|guard| guard.family).filter(|family| host.families.contains(family)).collect(),
-            filtered,
-        })
-    };
-    let bridges = links.iter().filter_map(describe);
-    bridges.filter(|bridge| !bridge.filtered.is_empty() || !bridge.guarded.is_empty()).collect()
+    let mut bridges = Vec::new();
+    for (index, link) in links {
+        if let Some(bridge) = describe(*index, link, links, sysctls, host)
+            && (!bridge.filtered.is_empty() || !bridge.guarded.is_empty())
+        {
+            bridges.push(bridge);
+        }
+    }
+    bridges
+}
+
+/// Describes the interface `link`. Returns `None` unless it is a bridge that may need rules, or stands for one.
+fn describe(
+    index: u32,
+    link: &Link,
+    links: &BTreeMap<u32, Link>,
+    sysctls: Sysctls,
+    host: &HostState,
+) -> Option<Bridge> {
+    // A VLAN interface has its own addresses and routes, but the options and the ports of its bridge.
+    let is_vlan = link.kind == "vlan" && sysctls.includes_vlans;
+    let bridge_index = if is_vlan { link.parent } else { index };
+    let interface = host.network.interfaces.get(&bridge_index)?;
+    // The name is written into rules.
+    if !is_candidate(interface) || !is_rule_safe_name(&link.name) {
+        return None;
+    }
+
+    // `br_netfilter` can be turned on for all bridges by a sysctl, or for one by its own option.
+    let own_calls = links.get(&bridge_index)?.calls_netfilter;
+    let mut filtered = Vec::new();
+    for (position, family) in Family::ALL.into_iter().enumerate() {
+        let is_active = sysctls.is_loaded && (sysctls.calls[position] || own_calls[position]);
+        if is_active && host.families.contains(&family) {
+            filtered.push(family);
+        }
+    }
+
+    let has_uplink = links.values().any(|port| port.master == bridge_index && !GUEST_PORTS.contains(&&*port.kind));
+    let rerouted = filtered.iter().copied().filter(|family| reaches_hosts(host, index, *family, has_uplink)).collect();
+    Some(Bridge {
+        index,
+        name: link.name.clone(),
+        mac: link.mac?,
+        is_promiscuous: link.is_promiscuous,
+        filtered,
+        rerouted,
+        guarded: guarded_families(host, &link.name),
+    })
+}
+
+/// Returns the families in which the data plane's guard applies to the bridge `name`, but lets packets pass from it to
+/// itself.
+fn guarded_families(host: &HostState, name: &String) -> Vec<Family> {
+    let mut families = Vec::new();
+    for guard in &host.guards {
+        // A guard without a list of interfaces applies to all.
+        let applies = guard.interfaces.as_ref().is_none_or(|interfaces| interfaces.contains(name));
+        if applies && guard.bridges.contains(name) && host.families.contains(&guard.family) {
+            families.push(guard.family);
+        }
+    }
+    families
 }
 
 /// Whether the host routes to other hosts through an interface. The uplink of a host that is itself a container is a veth
 /// device, so a gateway or another node counts too.
 fn reaches_hosts(host: &HostState, interface: u32, family: Family, has_uplink: bool) -> bool {
     let network = &host.network;
+    // Every host may have the same address on a private bridge, so an address that this host has too says nothing.
     let is_behind = |ip: &std::net::IpAddr| {
         Family::from_ip(*ip) == family
             && network.address(*ip).is_none()

@@ -9,6 +9,10 @@
 //!   drops connections to restricted frontends in the forward hook, so there these are exempted from tracking.
 //! - **Guarding.** On a host that does not forward, packets that would be routed from a bridge to itself are dropped.
 //!
+//! Each [`Bridge`] lists the families for each job. It is `filtered` where `br_netfilter` is active, which is enough for
+//! passing frames to meet our rules. It is also `rerouted` if other hosts are behind one of its ports, because only then
+//! must a frame leave by the port that it came from. It is `guarded` where the host forwards only Service traffic.
+//!
 //! Invariant: a destination is put back only if the ingress hook is still to come, whatever the sysctls are by now. A
 //! frame that reaches that hook untracked has bypassed `br_netfilter`, and will pass prerouting afterwards. Its
 //! destination MAC address has served its purpose, and is cleared to tell prerouting so.
@@ -21,7 +25,7 @@ use crate::plan::Family;
 use crate::plan::nftables::set::family_name;
 use std::collections::BTreeSet;
 
-/// The destination of a frame that bypassed `br_netfilter`.
+/// The destination MAC address that marks a frame for this host that bypassed `br_netfilter`.
 const BYPASSED: Mac = [0; 6];
 /// After defragmentation (-400), and before the `raw` table (-300).
 const BEFORE_CONNTRACK: i32 = -310;
@@ -31,7 +35,7 @@ const AFTER_SERVICES: i32 = -79;
 
 const PREROUTING: &str = "filter hook prerouting";
 
-/// Returns the table, or `None` if it is not needed.
+/// Returns the table, or `None` if it is not needed. `own_macs` are the addresses at which a frame is for this host.
 pub fn plan(
     bridges: &[Bridge],
     own_macs: &BTreeSet<Mac>,
@@ -48,17 +52,18 @@ pub fn plan(
         return None;
     }
 
-    let passing = |family| {
-        let in_family = move |frontend: &&Frontend| Family::from_ip(frontend.address.ip()) == family;
-        frontends.iter().filter(move |frontend| has_passing_frames && in_family(frontend))
-    };
-    let addresses = |family| passing(family).map(|frontend| frontend.address.ip());
+    // The sets are always declared, but hold frontends only if a chain looks them up.
+    let passing: Vec<&Frontend> = if has_passing_frames { frontends.iter().collect() } else { Vec::new() };
+    let in_family = |family| passing.iter().filter(move |frontend| Family::from_ip(frontend.address.ip()) == family);
+    let addresses = |family| in_family(family).map(|frontend| frontend.address.ip());
     let untracked = |family| {
-        let restricted = passing(family).filter(|frontend| is_iptables && frontend.is_restricted);
+        let restricted = in_family(family).filter(|frontend| is_iptables && frontend.is_restricted);
         restricted.map(|Frontend { address, protocol, .. }| {
             format!("{} . {} . {}", address.ip(), protocol.name(), address.port())
         })
     };
+    // A frame with the address `BYPASSED` was sent to this host, before the ingress hook cleared its address. The other
+    // chains must not mistake it for one that is only passing.
     let macs = own_macs.iter().chain([&BYPASSED]).map(|mac| format_mac(*mac));
     let sets = vec![
         Set::new("own-macs", "type ether_addr;", macs),
@@ -70,40 +75,45 @@ pub fn plan(
     Some(Table { sets, chains })
 }
 
+/// Returns the chains that make the host route Service packets that `br_netfilter` would bridge.
+///
+/// Such a packet passes them in this order:
+/// 1. `after-prerouting`, still on the bridge, sends it to `untranslate`, which puts its old destination back.
+/// 2. The bridge sees an unchanged destination, and passes the frame up to its own interface.
+/// 3. That interface's ingress chain sends it to `translate`, which writes the translated destination again.
 fn rerouting_chains(bridges: &[Bridge]) -> Vec<TableChain> {
     let mut chains = Vec::new();
     let mut dispatch = Vec::new();
     for bridge in bridges.iter().filter(|bridge| !bridge.rerouted.is_empty()) {
-        let flow = match_service_flow();
-        let mac = format_mac(bridge.mac);
-        // By index, because older kernels drop the ingress chain with its device, and another may take the name.
-        let to_host = format!("{flow} iif {} ether daddr {mac}", bridge.index);
-        dispatch.extend(
-            bridge.rerouted.iter().map(|family| format!("{to_host} {} goto untranslate", match_family(*family))),
-        );
-        let mut rules = vec![format!("ether daddr != {mac} accept"), format!("{flow} goto translate")];
-        rules.extend(
-            bridge.rerouted.iter().map(|family| format!("ct state invalid {} goto bypassed", match_family(*family))),
-        );
-        let hook = format!("filter hook ingress device \"{}\"", bridge.name);
-        chains.push(TableChain::base(&format!("ingress-{}", bridge.index), &hook, i32::MIN, rules));
+        chains.push(ingress_chain(bridge));
+        // By index, because older kernels drop the ingress chain with its device, and another may take the name. A frame
+        // that has already passed the ingress hook has the address `BYPASSED`, and does not match.
+        let to_host = format!("{} iif {} ether daddr {}", match_service_flow(), bridge.index, format_mac(bridge.mac));
+        for family in &bridge.rerouted {
+            dispatch.push(format!("{to_host} {} goto untranslate", match_family(*family)));
+        }
     }
     if chains.is_empty() {
         return chains;
     }
+
+    // Prerouting changes the destination of a request with DNAT, and that of a reply if its request had SNAT. Conntrack
+    // has both addresses: the old one is the destination of the packet's own direction, and the translated one is the
+    // source of the opposite direction.
     let mut untranslate = Vec::new();
     let mut translate = Vec::new();
     for ip in Family::ALL.map(family_name) {
         for (direction, opposite, nat) in [("original", "reply", "dnat"), ("reply", "original", "snat")] {
-            let set = format!("ct direction {direction} ct status {nat} {ip} daddr set ct");
-            untranslate.push(format!("{set} {direction} {ip} daddr"));
-            translate.push(format!("{set} {opposite} {ip} saddr"));
+            let set_destination = format!("ct direction {direction} ct status {nat} {ip} daddr set");
+            untranslate.push(format!("{set_destination} ct {direction} {ip} daddr"));
+            translate.push(format!("{set_destination} ct {opposite} {ip} saddr"));
         }
     }
     let bypassed = vec![
         // Informational messages are never Service traffic, and packet sockets may still want to read them.
         "icmpv6 type >= 128 accept".to_owned(),
-        // A frame with a VLAN ID goes on to another interface.
+        // A frame with a VLAN ID goes on to another interface. The offsets are those of the EtherType (802.1Q or
+        // 802.1ad) and of the tag, in bits.
         "@ll,96,16 { 0x8100, 0x88a8 } @ll,112,16 & 0xfff != 0 accept".to_owned(),
         format!("ether daddr set {}", format_mac(BYPASSED)),
     ];
@@ -116,13 +126,33 @@ fn rerouting_chains(bridges: &[Bridge]) -> Vec<TableChain> {
     chains
 }
 
+/// Returns the first chain that a frame meets once `bridge` has passed it up. It translates a Service packet again, and
+/// marks a frame that bypassed `br_netfilter`.
+fn ingress_chain(bridge: &Bridge) -> TableChain {
+    let mut rules = vec![
+        format!("ether daddr != {} accept", format_mac(bridge.mac)),
+        format!("{} goto translate", match_service_flow()),
+    ];
+    for family in &bridge.rerouted {
+        // A packet that conntrack has not seen yet has the state `invalid`.
+        rules.push(format!("ct state invalid {} goto bypassed", match_family(*family)));
+    }
+    let hook = format!("filter hook ingress device \"{}\"", bridge.name);
+    TableChain::base(&format!("ingress-{}", bridge.index), &hook, i32::MIN, rules)
+}
+
+/// Returns the chains that hide a frame between two other machines from the Service rules: `conceal` inverts the first
+/// bit of its destination before them, and `reveal` inverts it again afterwards.
+///
 /// `br_netfilter` gives every unicast frame the packet type `host`, so `other` marks those with a concealed destination.
 fn passing_chains(bridges: &[Bridge], is_iptables: bool) -> Vec<TableChain> {
+    // The rules that send the unicast frames that are not for this host to the chain `target`.
     let dispatch = |target: &str| {
         let filtered = bridges.iter().filter(|bridge| !bridge.filtered.is_empty());
         let passing = "meta pkttype host ether daddr != @own-macs";
         filtered.map(|bridge| format!("iif {} {passing} goto {target}", bridge.index)).collect()
     };
+    // Only the first packet of a connection can be translated to an endpoint.
     let mut conceal = vec!["ct state established,related accept".to_owned()];
     // Another program's NAT rule may have replaced the destination.
     let mut reveal = vec!["meta pkttype set host".to_owned(), "ct status dnat accept".to_owned()];
@@ -140,6 +170,8 @@ fn passing_chains(bridges: &[Bridge], is_iptables: bool) -> Vec<TableChain> {
         TableChain::base("before-services", PREROUTING, BEFORE_SERVICES, dispatch("conceal")),
         TableChain::base("after-services", PREROUTING, AFTER_SERVICES, vec!["meta pkttype other goto reveal".into()]),
     ];
+    // iptables mode drops connections to restricted frontends in the forward hook, where the destination is revealed
+    // again. Untracked packets escape those rules.
     if is_iptables {
         chains.push(TableChain::regular("untrack", untrack));
         chains.push(TableChain::base("before-conntrack", PREROUTING, BEFORE_CONNTRACK, dispatch("untrack")));
@@ -147,16 +179,21 @@ fn passing_chains(bridges: &[Bridge], is_iptables: bool) -> Vec<TableChain> {
     chains
 }
 
-/// A routed packet still has the header of the frame that brought it, which was addressed to this host.
+/// Returns the chain that drops new connections, other than those to Services, that the host would route from a guarded
+/// bridge back to it. Returns `None` if no bridge is guarded.
 fn guard_chain(bridges: &[Bridge]) -> Option<TableChain> {
-    let drops = bridges.iter().flat_map(|Bridge { index, guarded, .. }| {
-        guarded
-            .iter()
-            .map(move |family| format!("iif {index} oif {index} ether daddr @own-macs {} drop", match_family(*family)))
-    });
-    let allowed = ["ct state established,related accept".to_owned(), format!("{} accept", match_service_flow())];
-    let is_needed = bridges.iter().any(|bridge| !bridge.guarded.is_empty());
-    is_needed.then(|| TableChain::base("forward", "filter hook forward", 0, allowed.into_iter().chain(drops).collect()))
+    if bridges.iter().all(|bridge| bridge.guarded.is_empty()) {
+        return None;
+    }
+    let mut rules = vec!["ct state established,related accept".to_owned(), format!("{} accept", match_service_flow())];
+    for Bridge { index, guarded, .. } in bridges {
+        for family in guarded {
+            // Bridged frames pass this hook too. A routed packet still has the header of the frame that brought it,
+            // which was addressed to this host.
+            rules.push(format!("iif {index} oif {index} ether daddr @own-macs {} drop", match_family(*family)));
+        }
+    }
+    Some(TableChain::base("forward", "filter hook forward", 0, rules))
 }
 
 #[cfg(test)]
