@@ -32,6 +32,7 @@ type Connection = JoinSet<hyper::Result<()>>;
 pub struct HttpGet {
     url: Url,
     headers: HeaderMap,
+    /// Maps the pod's container ports to the ports at which the probe reaches them.
     ports: PortMap,
 }
 
@@ -85,10 +86,14 @@ impl HttpGet {
         if !matches!(url.scheme(), "http" | "https") {
             return Err(invalid("unsupported scheme"));
         }
+        // A container with published ports is probed at a host port, but its server knows only the container port and
+        // may redirect to that. The port is therefore mapped to the one that reaches it. On an address that the pod
+        // shares with the host, a port without a mapping is not the pod's.
         let Some(port) = self.ports.resolve_redirect(url_port(&self.url), url_port(&url)) else { return Ok(None) };
         url.set_port(Some(port)).map_err(|()| invalid("invalid port"))?;
         let mut headers = self.headers.clone();
         // A configured Host header applies to relative redirects only.
+        // Only an absolute location parses without a base.
         if Url::parse(&location).is_ok() {
             headers.remove(header::HOST);
         }

@@ -51,7 +51,9 @@ pub struct ProbeController {
     addresses: NodeAddresses,
     locals_receiver: LocalWorkloadsReceiver,
     locals: Arc<LocalWorkloads>,
+    /// The channels to the workload controller, if there is one.
     link: Option<ProbeLink>,
+    /// The workloads as this host declares them, as last read from `link`.
     declarations: Arc<Declarations>,
     /// Boxed, because a map reserves room for up to twice as many values as it holds.
     probers: BTreeMap<NamespacedName, Box<PodProber>>,
@@ -114,6 +116,7 @@ impl ProbeController {
         }
     }
 
+    /// Keeps the probers in line with the node's pods, its local workloads and its address.
     async fn run_loop(mut self, cancel: CancellationToken) {
         let mut view = self.shared.follow(Interest::Pods);
         // Wait for the first scan of the local workloads. The host may have rebooted, so the saved readiness alone
@@ -128,7 +131,10 @@ impl ProbeController {
             let locals = self.locals_receiver.borrow_and_update().clone().unwrap_or_default();
             let address_changed =
                 self.addresses.update(*self.node_ip.borrow_and_update(), &self.shared.with_view(registered_addresses));
+            // The loop need not wake for these. The workload controller updates them just before the local workloads,
+            // whose change wakes it. They must therefore be read after `locals`.
             let declarations = self.link.as_ref().map(|link| link.declarations.borrow().clone()).unwrap_or_default();
+            // The pods whose probers may need a change although the pod itself has not changed.
             let mut outdated = replace_entries(&mut self.locals, locals);
             outdated.extend(replace_entries(&mut self.declarations, declarations));
             view.take(|view, changes| self.sync_changed_pods(view, &changes));
@@ -150,10 +156,13 @@ impl ProbeController {
         }
     }
 
+    /// Syncs the probers of the pods that have changed in the view, and staggers their first probes.
     fn sync_changed_pods(&mut self, view: &NodeView, changes: &ViewChanges) {
         if changes.all {
             let removed: Vec<_> = self.probers.keys().filter(|name| !view.pods.contains_key(*name)).cloned().collect();
-            removed.iter().for_each(|name| self.remove_pod(name));
+            for name in &removed {
+                self.remove_pod(name);
+            }
         }
         let names: Vec<_> = if changes.all { view.pods.keys().collect() } else { changes.pods.iter().collect() };
         for (index, name) in (0..).zip(names) {
@@ -161,11 +170,13 @@ impl ProbeController {
         }
     }
 
+    /// Starts, replaces or removes a pod's prober. A new one waits for `delay` before its first probe.
     fn sync_pod(&mut self, name: &NamespacedName, pod: Option<&Pod>, delay: Duration) {
         let Some(pod) = pod.filter(|pod| !is_finished(pod)) else {
             return self.remove_pod(name);
         };
-        let (local, declared) = (self.locals.get(name), self.declarations.get(name));
+        let local = self.locals.get(name);
+        let declared = self.declarations.get(name);
         let config = ProbeConfig::new(pod, &self.addresses, local, declared);
         // A declaration that the pod does not reflect yet would not fit its spec. The previous one stays in use.
         let is_outdated = self.link.is_some() && config::is_outdated(pod, declared);
