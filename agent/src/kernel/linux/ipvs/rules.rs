@@ -163,13 +163,17 @@ impl FixedRules {
         state.cached = None;
     }
 
+    /// Returns the output of `iptables-save` for one family. Fails with [`KernelError::Unreadable`] if that omits a
+    /// table with our chains, because the table has rules that only `nft` can read.
     fn save(&self, family: Family) -> Result<String, KernelError> {
+        // An omitted table matters only if we have written to it, which the existence of one of these chains shows.
         let marker_chains = JUMPS.map(|(table, _, chain)| (table.name(), chain.to_owned()));
         let read = |arguments: &[&str]| {
             save(self.namespace.as_deref(), |verb| program_name(family, verb), arguments, &marker_chains)
         };
         match read(&[]) {
-            // iptables-legacy lets only root list the tables, so request each by name.
+            // iptables-legacy lets only root list the tables, so request each by name. That would not make an
+            // unreadable table readable.
             Err(error) if !matches!(error, KernelError::Unreadable { .. }) => {
                 Table::ALL.iter().map(|table| read(&["-t", table.name()])).collect()
             }

@@ -123,6 +123,7 @@ pub(super) fn dump_reals(
         let real = find_attribute(body.get(GENL_HEADER_BYTES..)?, REAL);
         let port = u16::from_be_bytes(*find_attribute(real, 2).first_chunk()?);
         let is_masqueraded = parse_u32(find_attribute(real, 3)) & FORWARDING_METHOD_MASK == MASQUERADE;
+        // No desired weight equals the sentinel, so the diff repairs a server with another forwarding method.
         let weight = if is_masqueraded { parse_u32(find_attribute(real, 4)) } else { NOT_MASQUERADED };
         Some((SocketAddr::new(parse_ip(find_attribute(real, 1), virtual_server.family())?, port), weight))
     };
@@ -200,6 +201,8 @@ pub(super) fn parse_real_servers(text: &str) -> Vec<RealServerEntry> {
     entries
 }
 
+/// Parses the `words` after the arrow in a line such as `-> 0AF40202:1F90 Masq 1 2 14`: the address, the forwarding
+/// method and the weight. `protocol` and `address_or_mark` come from the line of its virtual server.
 fn parse_real_server<'a>(
     protocol: &str,
     address_or_mark: &str,
@@ -210,9 +213,12 @@ fn parse_real_server<'a>(
         "FWM" => VirtualServerId::Mark(Family::from_ip(address.ip()), u32::from_str_radix(address_or_mark, 16).ok()?),
         name => VirtualServerId::Address(Protocol::from_kubernetes(name)?, parse_hex_address(address_or_mark)?),
     };
-    let masqueraded = words.next()? == "Masq";
+    let is_masqueraded = words.next()? == "Masq";
     let weight: u32 = words.next()?.parse().ok()?;
-    Some(RealServerEntry { virtual_server, address, weight: if masqueraded { weight } else { NOT_MASQUERADED } })
+    // The diff compares only the weights of real servers. Another forwarding method is therefore reported as a weight
+    // that is never desired, which makes the diff write the server again, with masquerading.
+    let weight = if is_masqueraded { weight } else { NOT_MASQUERADED };
+    Some(RealServerEntry { virtual_server, address, weight })
 }
 
 /// Parses an address such as `0A600001:0050` or `[fd00:…:0001]:0050`.

@@ -345,6 +345,7 @@ impl Nftables {
             self.nft(&["-f", "-"], &create_script)?;
             self.record_chains(ops)?;
         }
+        // The script has filled a rebuilt table in the same transaction, so that no packet sees its sets empty.
         for family in Family::ALL.into_iter().filter(|family| !text::is_rebuilt(ops, *family)) {
             self.write_elements(family, ops)?;
         }
