@@ -7,8 +7,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-pub(crate) use crate::kernel::snapshot::Link;
-
 /// Name prefixes of the bridges that container engines and libvirt create. The host is the gateway of such a network.
 const CONTAINER_BRIDGES: [&str; 6] = ["docker", "br-", "podman", "cni-podman", "virbr", pod_network::BRIDGE];
 

@@ -1,7 +1,6 @@
 //! Finds the container engines' bridges among the host's interfaces.
 
 use super::plan::Plan;
-use super::routing::Routing;
 use crate::kernel::linux::RouteSocket;
 use crate::kernel::network::Network;
 use crate::packet::Mac;
@@ -65,7 +64,7 @@ fn is_in_own_range(plan: &Plan, address: IpNet) -> bool {
 }
 
 /// Returns the bridge that has an address in one of the node's ranges, whatever its name. Blocks.
-pub(super) fn find_pod_bridge(plan: &Plan, network: &Network, routing: &mut Routing) -> io::Result<Option<Bridge>> {
+pub(super) fn find_pod_bridge(plan: &Plan, network: &Network) -> io::Result<Option<Bridge>> {
     let is_bridge = |index: &u32| network.interfaces.get(index).is_some_and(|interface| interface.is_bridge);
     let in_range = network.addresses.iter().filter(|address| is_in_own_range(plan, address.net));
     let Some(index) = in_range.map(|address| address.interface).find(is_bridge) else { return Ok(None) };
@@ -74,8 +73,7 @@ pub(super) fn find_pod_bridge(plan: &Plan, network: &Network, routing: &mut Rout
     let links = RouteSocket::open()?.links()?;
     let Some(link) = links.get(&index) else { return Ok(None) };
     let Some(mac) = link.mac else { return Ok(None) };
-    let Some(mtu) = routing.mtu(&link.name)? else { return Ok(None) };
     let ports = links.iter().filter(|(_, port)| port.master == index).map(|(port, _)| *port).collect();
     let subnets = pod_subnets(plan, network, index);
-    Ok(Some(Bridge { index, name: link.name.clone(), mac, mtu, subnets, ports }))
+    Ok(Some(Bridge { index, name: link.name.clone(), mac, mtu: link.mtu, subnets, ports }))
 }

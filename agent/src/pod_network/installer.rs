@@ -151,7 +151,7 @@ impl Installer {
 
     /// Returns the pods' bridge, after fixing its MAC address.
     fn prepare_bridge(&mut self, plan: &Plan, network: &Network, routing: &mut Routing) -> Option<Bridge> {
-        let found = bridges::find_pod_bridge(plan, network, routing);
+        let found = bridges::find_pod_bridge(plan, network);
         if let Some(error) = self.bridge_error.update(&found) {
             tracing::warn!(error, "cannot read the bridge of the pod network");
         }

@@ -1,12 +1,13 @@
 //! Describes this host to the servers, which choose the pod ranges and pass on what other nodes need to reach it.
 
-use super::routing::Routing;
 use super::{Options, bridges};
 use crate::kernel::linux::{RouteSocket, sysctl};
 use crate::kernel::network::Network;
+use crate::kernel::snapshot::Link;
 use fairlead_proto::model::pod_network::{BRIDGE, normalize};
 use fairlead_proto::v1::PodNetworkReport;
 use ipnet::IpNet;
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 
@@ -20,15 +21,16 @@ pub(super) fn describe_host(
     node_ips: &[IpAddr],
     public_key: Vec<u8>,
 ) -> io::Result<PodNetworkReport> {
+    let links = RouteSocket::open()?.links()?;
     // A kernel that was started without IPv6 has no such setting.
     let has_ipv6 = sysctl::read("ipv6/conf/default/disable_ipv6") == Some(0);
     // `normalize` drops what is invalid, and cuts the lists to the limits of a report.
     Ok(normalize(&PodNetworkReport {
-        subnets: direct_subnets(network, node_ips)?.iter().map(IpNet::to_string).collect(),
+        subnets: direct_subnets(network, &links, node_ips).iter().map(IpNet::to_string).collect(),
         networks: networks_in_use(network).iter().map(IpNet::to_string).collect(),
         bridge_cidrs: bridges::engine_subnets(network).map(|net| net.to_string()).collect(),
         // 0 means unknown. Nodes ignore it when they choose the network's MTU.
-        mtu: link_mtu(network, node_ips)?.unwrap_or(0),
+        mtu: link_mtu(network, &links, node_ips).unwrap_or(0),
         public_key,
         endpoint: options.wireguard_endpoint.map(|endpoint| endpoint.to_string()).unwrap_or_default(),
         keepalive_seconds: options.wireguard_keepalive_seconds.into(),
@@ -37,15 +39,14 @@ pub(super) fn describe_host(
 }
 
 /// Returns each of the node's addresses with the prefix length within which other nodes can route to it directly.
-fn direct_subnets(network: &Network, node_ips: &[IpAddr]) -> io::Result<Vec<IpNet>> {
-    let links = RouteSocket::open()?.links()?;
+fn direct_subnets(network: &Network, links: &BTreeMap<u32, Link>, node_ips: &[IpAddr]) -> Vec<IpNet> {
     let is_ethernet = |interface| links.get(&interface).is_some_and(|link| link.mac.is_some());
     let subnet = |ip: &IpAddr| match network.address(*ip) {
         Some(own) if is_ethernet(own.interface) => own.net,
         // Another tunnel, such as a VPN, takes no packets for a gateway, so the address stands alone.
         _ => IpNet::from(*ip),
     };
-    Ok(node_ips.iter().map(subnet).collect())
+    node_ips.iter().map(subnet).collect()
 }
 
 /// Returns the networks that the host has routes to, which a pod range must not overlap.
@@ -64,10 +65,7 @@ fn networks_in_use(network: &Network) -> Vec<IpNet> {
 }
 
 /// Returns the MTU of the first interface that has one of the node's addresses.
-fn link_mtu(network: &Network, node_ips: &[IpAddr]) -> io::Result<Option<u32>> {
-    let interface = node_ips.iter().find_map(|ip| network.name(network.address(*ip)?.interface));
-    match interface {
-        Some(name) => Routing::open()?.mtu(name),
-        None => Ok(None),
-    }
+fn link_mtu(network: &Network, links: &BTreeMap<u32, Link>, node_ips: &[IpAddr]) -> Option<u32> {
+    let link = node_ips.iter().find_map(|ip| links.get(&network.address(*ip)?.interface))?;
+    Some(link.mtu)
 }

@@ -36,12 +36,6 @@ impl Routing {
         Ok(Self { socket })
     }
 
-    /// Returns the MTU of an interface.
-    pub fn mtu(&mut self, name: &str) -> io::Result<Option<u32>> {
-        let link = self.socket.link(name)?;
-        Ok(link.map(|link| link.value.mtu))
-    }
-
     /// Sets the MAC address of an interface.
     pub fn set_mac(&mut self, index: u32, mac: Mac) -> io::Result<()> {
         self.socket.apply(&requests::set_mac(index, mac))

@@ -3,7 +3,8 @@
 use crate::host::bridges::HostState;
 use crate::host::forwarding::is_rule_safe_name;
 use crate::host::is_engine_bridge_name;
-use crate::kernel::network::{Interface, Link};
+use crate::kernel::network::Interface;
+use crate::kernel::snapshot::Link;
 use crate::packet::Mac;
 use crate::plan::Family;
 use std::collections::{BTreeMap, BTreeSet};

@@ -31,6 +31,7 @@ const PURE: &[&str] = &[
     "agent/src/kernel/keeper/table.rs",
     "agent/src/kernel/model.rs",
     "agent/src/kernel/network.rs",
+    "agent/src/kernel/snapshot.rs",
     "agent/src/packet/arp.rs",
     "agent/src/packet/bpf.rs",
     "agent/src/packet/checksum.rs",
