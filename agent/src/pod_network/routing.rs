@@ -194,7 +194,10 @@ impl Device {
         };
         // What this host does not ask for may have any value.
         let accepts_any_source = wanted.local.is_none_or(|ip| ip.is_unspecified());
-        let has_source = accepts_any_source || found.local == wanted.local;
+        // The source's family is that of the whole device, which cannot reach nodes in the other one.
+        let families = found.local.zip(wanted.local);
+        let has_family = families.is_none_or(|(found, wanted)| found.is_ipv4() == wanted.is_ipv4());
+        let has_source = has_family && (accepts_any_source || found.local == wanted.local);
         let lacks_checksum = wanted.has_ipv4_checksum && !found.has_ipv4_checksum;
         link.mac == Some(*mac)
             && found.id == wanted.id
@@ -280,5 +283,21 @@ mod tests {
         };
         assert_eq!(written(UPLINK, TUNNEL), []);
         assert_eq!(written(TUNNEL, UPLINK), [direct.clone(), tunneled.clone()]);
+    }
+
+    #[test]
+    fn device_of_the_other_family_is_replaced() {
+        const MAC: Mac = [2, 0, 0, 0, 0, 1];
+        let settings = |local: &str| VxlanSettings {
+            id: VXLAN_ID,
+            port: VXLAN_PORT,
+            local: local.parse().ok(),
+            learns: false,
+            has_ipv4_checksum: true,
+        };
+        let behind_nat = Device::Vxlan { mac: MAC, settings: settings("0.0.0.0") };
+        let is_kept =
+            |local| behind_nat.matches(&Link { mac: Some(MAC), vxlan: Some(settings(local)), ..Link::default() });
+        assert_eq!(["", "192.0.2.1", "2001:db8::1"].map(is_kept), [true, true, false]);
     }
 }
