@@ -137,7 +137,7 @@ pub(crate) fn match_family(family: Family) -> &'static str {
 pub(super) struct Counts {
     /// By the name of the chain. A chain without rules is left out.
     pub rules: BTreeMap<String, usize>,
-    /// By the name of the set. An empty set is left out.
+    /// By the name of the set. A set that was not counted is left out.
     pub elements: BTreeMap<String, usize>,
 }
 
@@ -193,6 +193,11 @@ impl Table {
         self.sets.iter().filter(|set| set.elements.is_some()).map(|set| set.name.as_str())
     }
 
+    /// Returns the number of declared elements in all sets.
+    pub(super) fn element_count(&self) -> usize {
+        self.sets.iter().map(|set| set.elements().len()).sum()
+    }
+
     /// Describes each chain and set in which the kernel's `counts` differ from this table.
     pub(super) fn differences(&self, counts: &Counts) -> Vec<String> {
         // The kernel may also have rules in chains that are not declared.
@@ -208,7 +213,7 @@ impl Table {
         }
         for set in &self.sets {
             let Some(elements) = &set.elements else { continue };
-            let found = counts.elements.get(&set.name).copied().unwrap_or(0);
+            let Some(&found) = counts.elements.get(&set.name) else { continue };
             if found != elements.len() {
                 differences.push(format!("set {} has {found} element(s) instead of {}", set.name, elements.len()));
             }

@@ -3,17 +3,24 @@
 use super::inventory::{Entry, Installed, Inventory};
 use super::maintain::Status;
 use super::table::{Table, TableFamily, TableId};
-use super::table_reader::{self, TableReader};
+use super::table_reader::{Depth, TableReader};
 use crate::kernel::linux::run;
 use crate::kernel::{KernelError, catalog};
 use std::io;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+/// Counting a table's elements takes about a millisecond per thousand, so up to this many are counted at every check.
+const FEW_ELEMENTS: usize = 1_000;
+/// Each further element adds this much to the pause between two counts.
+const PAUSE_PER_ELEMENT: Duration = Duration::from_millis(1);
 
 /// Keeps one table. Every call must come from a thread in the same network namespace.
 pub(crate) struct TableKeeper {
     id: TableId,
     state: State,
     entry: Entry,
+    reader: TableReader,
 }
 
 /// What is known about the kernel's table.
@@ -25,7 +32,11 @@ enum State {
         table: Arc<InstalledTable>,
         /// The kernel's generation when the table was last found intact. Until that changes, it still is.
         intact_at: Option<u32>,
+        /// Before this time, checks compare only the rules.
+        count_elements_at: Instant,
     },
+    /// It was installed, and another program has changed it.
+    Drifted,
 }
 
 struct InstalledTable {
@@ -33,11 +44,23 @@ struct InstalledTable {
     content: Table,
 }
 
-impl Installed for InstalledTable {
-    fn differences(&self) -> Result<Vec<String>, KernelError> {
-        let differences = TableReader::open().and_then(|mut reader| reader.differences(self.id, &self.content));
+impl InstalledTable {
+    fn compare(&self, reader: &mut TableReader, depth: Depth) -> Result<Vec<String>, KernelError> {
+        let differences = reader.differences(self.id, &self.content, depth);
         let differences = differences.map_err(|source| read_error(self.id, source))?;
         Ok(differences.iter().map(|difference| format!("table {}: {difference}", self.id)).collect())
+    }
+
+    /// Returns the earliest time for counting the elements again, after doing so now.
+    fn next_count_at(&self) -> Instant {
+        let further_elements = self.content.element_count().saturating_sub(FEW_ELEMENTS);
+        Instant::now() + PAUSE_PER_ELEMENT * u32::try_from(further_elements).unwrap_or(u32::MAX)
+    }
+}
+
+impl Installed for InstalledTable {
+    fn differences(&self) -> Result<Vec<String>, KernelError> {
+        self.compare(&mut TableReader::default(), Depth::RulesAndElements)
     }
 }
 
@@ -45,7 +68,12 @@ impl TableKeeper {
     /// Creates a keeper without touching the kernel. `name` must be in [`catalog::TABLES`].
     pub fn new(inventory: &Inventory, family: TableFamily, name: &'static str) -> Self {
         debug_assert!(catalog::TABLES.contains(&name), "`agent cleanup` would leave the table {name} behind");
-        Self { id: TableId { family, name }, state: State::Unknown, entry: inventory.new_entry() }
+        Self {
+            id: TableId { family, name },
+            state: State::Unknown,
+            entry: inventory.new_entry(),
+            reader: TableReader::default(),
+        }
     }
 
     pub fn id(&self) -> TableId {
@@ -57,7 +85,7 @@ impl TableKeeper {
         match self.state {
             State::Unknown => Status::Failed,
             State::Absent => Status::Absent,
-            State::Installed { .. } => Status::Installed,
+            State::Installed { .. } | State::Drifted => Status::Installed,
         }
     }
 
@@ -68,17 +96,19 @@ impl TableKeeper {
     pub fn sync(&mut self, wanted: Option<&Table>) -> Result<(), KernelError> {
         let Some(wanted) = wanted else {
             self.forget();
-            remove_table(self.id)?;
+            remove_table(&mut self.reader, self.id)?;
             self.state = State::Absent;
             return Ok(());
         };
-        if self.has_drifted() {
-            self.forget();
-        }
+        self.check();
+        let mut count_elements_at = Instant::now();
         let installed = match &self.state {
             State::Installed { table, .. } if table.content == *wanted => return Ok(()),
-            State::Installed { table, .. } => Some(table.clone()),
-            State::Unknown | State::Absent => None,
+            State::Installed { table, count_elements_at: scheduled, .. } => {
+                count_elements_at = *scheduled;
+                Some(table.clone())
+            }
+            State::Unknown | State::Absent | State::Drifted => None,
         };
         self.forget();
 
@@ -90,7 +120,7 @@ impl TableKeeper {
         }
         let table = Arc::new(InstalledTable { id: self.id, content: wanted.clone() });
         self.entry.set(table.clone());
-        self.state = State::Installed { table, intact_at: None };
+        self.state = State::Installed { table, intact_at: None, count_elements_at };
         Ok(())
     }
 
@@ -102,23 +132,27 @@ impl TableKeeper {
 
     /// Returns whether the table was installed and has been changed by another program since.
     pub fn has_drifted(&mut self) -> bool {
-        let State::Installed { table, intact_at } = &mut self.state else { return false };
+        self.check();
+        matches!(self.state, State::Drifted)
+    }
+
+    /// Compares an installed table with the kernel, and enters [`State::Drifted`] if they differ.
+    fn check(&mut self) {
+        let State::Installed { table, intact_at, count_elements_at } = &mut self.state else { return };
         // The generation is read first, so that a change during the comparison causes another one.
-        let generation = TableReader::open().and_then(|mut reader| reader.generation()).ok();
+        let generation = self.reader.generation().ok();
         if generation.is_some() && generation == *intact_at {
-            return false;
+            return;
         }
-        match table.differences() {
-            Ok(differences) if differences.is_empty() => {
-                *intact_at = generation;
-                false
-            }
-            Ok(differences) => {
-                tracing::debug!(?differences, "another program has changed an nftables table");
-                true
-            }
-            // Writing the table again either repairs it, or fails with an error that the caller reports.
-            Err(_) => true,
+        let depth = if Instant::now() >= *count_elements_at { Depth::RulesAndElements } else { Depth::Rules };
+        // A table that cannot be read is written again. That repairs it, or fails with an error that the caller reports.
+        let differences = table.compare(&mut self.reader, depth).unwrap_or_else(|error| vec![error.to_string()]);
+        if let Some(first) = differences.first() {
+            tracing::warn!(differences = differences.len(), "repairing drift: {first}");
+            self.state = State::Drifted;
+        } else if depth == Depth::RulesAndElements {
+            *intact_at = generation;
+            *count_elements_at = table.next_count_at();
         }
     }
 }
@@ -128,7 +162,7 @@ impl TableKeeper {
 /// # Errors
 /// The kernel cannot be asked.
 pub(crate) fn table_exists(id: TableId) -> Result<bool, KernelError> {
-    table_reader::exists(id).map_err(|source| read_error(id, source))
+    TableReader::default().exists(id).map_err(|source| read_error(id, source))
 }
 
 /// Removes the tables with this name from every family.
@@ -136,12 +170,14 @@ pub(crate) fn table_exists(id: TableId) -> Result<bool, KernelError> {
 /// # Errors
 /// The first removal that fails.
 pub(crate) fn remove_tables(name: &'static str) -> Result<(), KernelError> {
-    TableFamily::ALL.into_iter().try_for_each(|family| remove_table(TableId { family, name }))
+    let mut reader = TableReader::default();
+    TableFamily::ALL.into_iter().try_for_each(|family| remove_table(&mut reader, TableId { family, name }))
 }
 
-fn remove_table(id: TableId) -> Result<(), KernelError> {
+fn remove_table(reader: &mut TableReader, id: TableId) -> Result<(), KernelError> {
     // Asking first spares a host that never had the table the need for `nft`.
-    if table_exists(id)? { nft(&id.removal_script()) } else { Ok(()) }
+    let exists = reader.exists(id).map_err(|source| read_error(id, source))?;
+    if exists { nft(&id.removal_script()) } else { Ok(()) }
 }
 
 fn nft(script: &str) -> Result<(), KernelError> {

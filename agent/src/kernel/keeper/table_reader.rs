@@ -32,40 +32,62 @@ const NFT_SET_ELEM_INTERVAL_END: u32 = 1;
 const ABSENT: [Errno; 5] =
     [Errno::ENOENT, Errno::EAFNOSUPPORT, Errno::EOPNOTSUPP, Errno::EPROTONOSUPPORT, Errno::EINVAL];
 
-/// A socket for reading tables.
-pub(super) struct TableReader(NetlinkSocket);
+/// How much of a table is compared.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Depth {
+    Rules,
+    RulesAndElements,
+}
+
+/// Reads tables through one socket, which it opens at first use.
+///
+/// Keep the reader for repeated checks. Closing a netfilter socket waits for any nftables transaction that is running,
+/// even another program's, and that can take seconds.
+#[derive(Default)]
+pub(super) struct TableReader {
+    socket: Option<NetlinkSocket>,
+}
 
 impl TableReader {
-    pub fn open() -> io::Result<Self> {
-        NetlinkSocket::open(NETLINK_NETFILTER).map(Self)
+    /// Returns whether the table exists. A kernel without nftables has none.
+    pub fn exists(&mut self, id: TableId) -> io::Result<bool> {
+        let request = Request { kind: NFT_MSG_GETTABLE, flags: 0, body: selector(id) };
+        match self.exchange(|socket| socket.request(&request)) {
+            Ok(_) => Ok(true),
+            Err(error) if is_absent(&error) => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     /// Returns the number that the kernel raises with every change to any table.
     pub fn generation(&mut self) -> io::Result<u32> {
-        let replies = self.0.request(&Request { kind: NFT_MSG_GETGEN, flags: 0, body: vec![0; HEADER_BYTES] })?;
+        let request = Request { kind: NFT_MSG_GETGEN, flags: 0, body: vec![0; HEADER_BYTES] };
+        let replies = self.exchange(|socket| socket.request(&request))?;
         let generation = replies.first().and_then(|(_, body)| number(find_attribute(fields(body), NFTA_GEN_ID)));
         generation.ok_or_else(|| io::Error::other("the kernel reported no generation"))
     }
 
     /// Describes how the kernel's table differs from `table`.
-    pub fn differences(&mut self, id: TableId, table: &Table) -> io::Result<Vec<String>> {
-        let mut differences = table.differences(&self.count(id, table)?);
+    pub fn differences(&mut self, id: TableId, table: &Table, depth: Depth) -> io::Result<Vec<String>> {
+        let mut differences = table.differences(&self.count(id, table, depth)?);
         if differences.is_empty() {
             return Ok(differences);
         }
-        if !exists(id)? {
+        if !self.exists(id)? {
             return Ok(vec!["the table is missing".to_owned()]);
         }
         // A dump can skip elements while the kernel resizes a set, so only what a second one confirms counts.
-        let confirmed = table.differences(&self.count(id, table)?);
+        let confirmed = table.differences(&self.count(id, table, depth)?);
         differences.retain(|difference| confirmed.contains(difference));
         Ok(differences)
     }
 
-    fn count(&mut self, id: TableId, table: &Table) -> io::Result<Counts> {
+    fn count(&mut self, id: TableId, table: &Table, depth: Depth) -> io::Result<Counts> {
         let mut counts = Counts { rules: self.count_rules(id)?, elements: BTreeMap::new() };
-        for set in table.declared_sets() {
-            counts.elements.insert(set.to_owned(), self.count_elements(id, set)?);
+        if depth == Depth::RulesAndElements {
+            for set in table.declared_sets() {
+                counts.elements.insert(set.to_owned(), self.count_elements(id, set)?);
+            }
         }
         Ok(counts)
     }
@@ -103,22 +125,29 @@ impl TableReader {
 
     /// Returns the bodies of the messages of a dump. A missing table or set has none.
     fn dump(&mut self, kind: u16, request: &[u8]) -> io::Result<Vec<Vec<u8>>> {
-        match self.0.dump(kind, request) {
+        match self.exchange(|socket| socket.dump(kind, request)) {
             Ok(messages) => Ok(messages.into_iter().map(|(_, body)| body).collect()),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
             Err(error) => Err(error),
         }
     }
+
+    fn exchange<T>(&mut self, work: impl FnOnce(&mut NetlinkSocket) -> io::Result<T>) -> io::Result<T> {
+        let mut socket = match self.socket.take() {
+            Some(socket) => socket,
+            None => NetlinkSocket::open(NETLINK_NETFILTER)?,
+        };
+        let result = work(&mut socket);
+        // After any other error, the rest of a response may still be queued, and would be taken for the next one.
+        if result.as_ref().err().is_none_or(is_absent) {
+            self.socket = Some(socket);
+        }
+        result
+    }
 }
 
-/// Returns whether the table exists. A kernel without nftables has none.
-pub(super) fn exists(id: TableId) -> io::Result<bool> {
-    let request = Request { kind: NFT_MSG_GETTABLE, flags: 0, body: selector(id) };
-    match TableReader::open().and_then(|mut reader| reader.0.request(&request)) {
-        Ok(_) => Ok(true),
-        Err(error) if error.raw_os_error().is_some_and(|code| ABSENT.contains(&Errno::from_raw(code))) => Ok(false),
-        Err(error) => Err(error),
-    }
+fn is_absent(error: &io::Error) -> bool {
+    error.raw_os_error().is_some_and(|code| ABSENT.contains(&Errno::from_raw(code)))
 }
 
 /// Returns the start of a request about one table.

@@ -84,6 +84,42 @@ fn intact_table_is_never_replaced() {
     });
 }
 
+/// Closing a socket would block the caller for as long as another program's transaction takes.
+#[test]
+fn checks_reuse_one_socket() {
+    on_new_host(|| {
+        // The last column of each line is the socket's inode.
+        let sockets = || {
+            let listing = std::fs::read_to_string("/proc/thread-self/net/netlink").unwrap();
+            listing.lines().map(|line| line.split_whitespace().last().unwrap().to_owned()).collect::<Vec<_>>()
+        };
+        let without_keeper = sockets();
+        let mut keeper = TableKeeper::new(&Inventory::default(), TableFamily::Inet, PODS_TABLE);
+        keeper.sync(None).unwrap();
+        let with_keeper = sockets();
+        assert_eq!(with_keeper.len(), without_keeper.len() + 1);
+        for damage in ["add table ip foreign", "flush ruleset"] {
+            keeper.sync(Some(&table([80]))).unwrap();
+            nft(damage);
+            assert_eq!(keeper.has_drifted(), damage == "flush ruleset");
+        }
+        assert_eq!(sockets(), with_keeper);
+    });
+}
+
+#[test]
+fn large_table_has_its_rules_checked_more_often_than_its_elements() {
+    on_new_host(|| {
+        let mut keeper = TableKeeper::new(&Inventory::default(), TableFamily::Inet, PODS_TABLE);
+        keeper.sync(Some(&table(1..=60_000))).unwrap();
+        assert!(!keeper.has_drifted());
+        nft("flush set inet fairlead-pods ranges");
+        assert!(!keeper.has_drifted(), "the next count is a minute away");
+        nft("flush chain inet fairlead-pods input");
+        assert!(keeper.has_drifted());
+    });
+}
+
 #[test]
 fn update_of_an_exchanged_element_replaces_the_table() {
     on_new_host(|| {
