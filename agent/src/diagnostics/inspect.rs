@@ -109,7 +109,7 @@ pub(crate) struct WithInventory<I> {
 
 impl<I: Inspect> WithInventory<I> {
     fn inventory_differences(&self) -> Result<Vec<String>, KernelError> {
-        let read = || in_namespace(self.namespace.as_deref(), || self.inventory.differences())?;
+        let read = || in_namespace(self.namespace.as_deref(), || self.inventory.differences());
         let first = read()?;
         if first.is_empty() {
             return Ok(first);

@@ -11,7 +11,9 @@ use std::sync::Arc;
 /// Maximum number of transactions for one sync, so that the agent does not fight another program in a loop.
 const MAX_ATTEMPTS: usize = 4;
 /// How long iptables-legacy waits for its lock, which every other user of it takes too.
-const LOCK_WAIT: [&str; 2] = ["-w", "5"];
+const LOCK_WAIT_SECONDS: &str = "5";
+/// The same for `dataplane diff`, whose whole answer is due within five seconds.
+const DIFF_LOCK_WAIT_SECONDS: &str = "1";
 
 /// Keeps one group of chains with one iptables program. Every call must come from a thread in the same network
 /// namespace.
@@ -37,9 +39,7 @@ struct InstalledChains {
 
 impl Installed for InstalledChains {
     fn differences(&self) -> Result<Vec<String>, KernelError> {
-        let Place { group, program } = &self.place;
-        let differences = chain::differences(group, &self.place.list()?, &self.printed);
-        Ok(differences.iter().map(|difference| format!("{program} -t {}: {difference}", group.table)).collect())
+        Ok(self.describe_drift(&self.place.list(DIFF_LOCK_WAIT_SECONDS)?))
     }
 }
 
@@ -65,7 +65,7 @@ impl ChainKeeper {
     /// # Errors
     /// iptables fails, for example because the table has rules that only `nft` can read.
     pub fn list(&mut self) -> Result<Listing, KernelError> {
-        self.place.list().inspect_err(|_| self.entry.clear())
+        self.place.list(LOCK_WAIT_SECONDS).inspect_err(|_| self.entry.clear())
     }
 
     /// Like [`Self::sync`], with the result of [`Self::list`].
@@ -78,7 +78,13 @@ impl ChainKeeper {
                 self.record(installed);
                 return Ok(false);
             }
-            _ => wanted.to_vec(),
+            Some(installed) => {
+                if let Some(first) = installed.describe_drift(&listing).first() {
+                    tracing::warn!("repairing drift: {first}");
+                }
+                wanted.to_vec()
+            }
+            None => wanted.to_vec(),
         };
         self.entry.clear();
         let mut attempts = 0;
@@ -88,7 +94,7 @@ impl ChainKeeper {
             if attempts == MAX_ATTEMPTS {
                 return restored.map(|()| true);
             }
-            let previous = std::mem::replace(&mut listing, self.place.list()?);
+            let previous = std::mem::replace(&mut listing, self.place.list(LOCK_WAIT_SECONDS)?);
             match restored {
                 Ok(()) => expected = as_printed(wanted, &listing),
                 // Nobody interfered, so another attempt would fail in the same way.
@@ -110,6 +116,12 @@ impl ChainKeeper {
 }
 
 impl InstalledChains {
+    fn describe_drift(&self, listing: &Listing) -> Vec<String> {
+        let Place { group, program } = &self.place;
+        let differences = chain::differences(group, listing, &self.printed);
+        differences.iter().map(|difference| format!("{program} -t {}: {difference}", group.table)).collect()
+    }
+
     fn is_intact(&self, listing: &Listing) -> bool {
         restore_input(self.place.group, listing, &self.printed).is_empty()
     }
@@ -129,29 +141,35 @@ fn as_printed(written: &[Chain], listing: &Listing) -> Vec<Chain> {
 }
 
 impl Place {
-    fn list(&self) -> Result<Listing, KernelError> {
+    fn list(&self, lock_wait_seconds: &str) -> Result<Listing, KernelError> {
+        let list = |chain: Option<&str>| {
+            let mut arguments = vec!["-w", lock_wait_seconds, "-t", self.group.table, "-S"];
+            arguments.extend(chain);
+            run(None, &self.program, &arguments, "")
+        };
         // One run is cheapest for a small table, but `filter` and `nat` may hold every Service.
         if self.group.table == "mangle" {
-            return self.run_list(None).map(Listing);
+            return list(None).map(Listing);
         }
-        let mut text = String::new();
+        let mut listing = Listing::default();
         for chain in self.group.built_in {
-            text += &self.run_list(Some(chain))?;
+            listing.0 += &list(Some(chain))?;
         }
         for chain in self.group.names {
-            // This fails if the chain does not exist.
-            text += &self.run_list(Some(chain)).unwrap_or_default();
+            let is_jumped_to = self.group.built_in.iter().any(|from| !listing.jumps(from, chain).is_empty());
+            match list(Some(chain)) {
+                Ok(text) => listing.0 += &text,
+                // The jump proves that the chain exists, so the cause is another one, such as the lock.
+                Err(error) if is_jumped_to => return Err(error),
+                // Listing a chain that does not exist is an error.
+                Err(_) => {}
+            }
         }
-        Ok(Listing(text))
-    }
-
-    fn run_list(&self, chain: Option<&str>) -> Result<String, KernelError> {
-        let arguments = [&LOCK_WAIT[..], &["-t", self.group.table, "-S"], chain.as_slice()].concat();
-        run(None, &self.program, &arguments, "")
+        Ok(listing)
     }
 
     fn restore(&self, input: &str) -> Result<(), KernelError> {
-        let arguments = [&["--noflush"][..], &LOCK_WAIT].concat();
+        let arguments = ["--noflush", "-w", LOCK_WAIT_SECONDS];
         run(None, &format!("{}-restore", self.program), &arguments, input).map(drop)
     }
 }

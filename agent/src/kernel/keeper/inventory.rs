@@ -44,11 +44,9 @@ impl Inventory {
 
     /// Describes each change that another program has made to the installed rules, and that is not repaired yet.
     ///
-    /// Rules that could not be installed are left out, because their feature reports that with its cause.
-    ///
-    /// # Errors
-    /// The kernel cannot be read.
-    pub fn differences(&self) -> Result<Vec<String>, KernelError> {
+    /// Rules that could not be installed are left out, because their feature reports that with its cause. So are rules
+    /// that cannot be read just now, as while Docker holds the lock of iptables-legacy.
+    pub fn differences(&self) -> Vec<String> {
         let slots: Vec<Arc<Slot>> = self.slots.locked().iter().filter_map(Weak::upgrade).collect();
         let mut differences = Vec::new();
         for slot in slots {
@@ -56,11 +54,13 @@ impl Inventory {
             let Some(installed) = slot.locked().clone() else { continue };
             let found = installed.differences();
             let is_still_installed = slot.locked().as_ref().is_some_and(|current| Arc::ptr_eq(current, &installed));
-            if is_still_installed {
-                differences.extend(found?);
+            match found {
+                Ok(found) if is_still_installed => differences.extend(found),
+                Ok(_) => {}
+                Err(error) => tracing::info!(%error, "some rules are left out of the comparison with the kernel"),
             }
         }
-        Ok(differences)
+        differences
     }
 }
 
@@ -93,7 +93,22 @@ mod tests {
         let inventory = Inventory::default();
         let entry = Arc::new(inventory.new_entry());
         entry.set(Arc::new(Drifted { changed_meanwhile: Some(entry.clone()) }));
-        assert_eq!(inventory.differences().unwrap(), [""; 0]);
+        assert_eq!(inventory.differences(), [""; 0]);
+    }
+
+    #[test]
+    fn unreadable_rules_hide_no_other_drift() {
+        struct Unreadable;
+        impl Installed for Unreadable {
+            fn differences(&self) -> Result<Vec<String>, KernelError> {
+                Err(KernelError::Refused("another app is holding the xtables lock".to_owned()))
+            }
+        }
+        let inventory = Inventory::default();
+        let entries = [inventory.new_entry(), inventory.new_entry()];
+        entries[0].set(Arc::new(Unreadable));
+        entries[1].set(Arc::new(Drifted { changed_meanwhile: None }));
+        assert_eq!(inventory.differences(), ["drift"]);
     }
 
     #[test]
@@ -101,8 +116,8 @@ mod tests {
         let inventory = Inventory::default();
         let entry = inventory.new_entry();
         entry.set(Arc::new(Drifted { changed_meanwhile: None }));
-        assert_eq!(inventory.differences().unwrap(), ["drift"]);
+        assert_eq!(inventory.differences(), ["drift"]);
         drop(entry);
-        assert_eq!(inventory.differences().unwrap(), [""; 0]);
+        assert_eq!(inventory.differences(), [""; 0]);
     }
 }

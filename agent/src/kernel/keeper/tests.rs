@@ -51,15 +51,15 @@ fn table_drift_is_reported_and_repaired() {
             ("add element inet fairlead-pods ports { 22 }", "set ports has 2 element(s) instead of 1"),
         ] {
             assert!(!keeper.has_drifted());
-            assert_eq!(inventory.differences().unwrap(), NONE);
+            assert_eq!(inventory.differences(), NONE);
             nft(damage);
-            assert_eq!(inventory.differences().unwrap(), [format!("table inet fairlead-pods: {expected}")]);
+            assert_eq!(inventory.differences(), [format!("table inet fairlead-pods: {expected}")]);
             keeper.sync(Some(&wanted)).unwrap();
             assert_eq!(sh("nft list ruleset"), installed, "{damage}");
         }
         keeper.sync(None).unwrap();
         assert_eq!(sh("nft list ruleset"), "");
-        assert_eq!(inventory.differences().unwrap(), NONE);
+        assert_eq!(inventory.differences(), NONE);
     });
 }
 
@@ -76,7 +76,7 @@ fn intact_table_is_never_replaced() {
             let wanted = table(1..=last_port);
             for _ in 0..3 {
                 keeper.sync(Some(&wanted)).unwrap();
-                assert_eq!(inventory.differences().unwrap(), NONE);
+                assert_eq!(inventory.differences(), NONE);
             }
             nft(&format!("add table ip foreign{last_port}"));
         }
@@ -142,7 +142,7 @@ fn rejected_table_leaves_the_installed_one_and_is_no_drift() {
         assert!(keeper.sync(Some(&invalid)).is_err());
         assert_eq!(keeper.status(), Status::Failed);
         assert_eq!(sh("nft list ruleset"), installed);
-        assert_eq!(inventory.differences().unwrap(), NONE);
+        assert_eq!(inventory.differences(), NONE);
     });
 }
 
@@ -169,16 +169,16 @@ fn chain_drift_is_reported_and_repaired() {
                 ("-A PREROUTING -j FAIRLEAD-HANDOFF", "the jump from PREROUTING to FAIRLEAD-HANDOFF has changed"),
             ] {
                 assert!(!keeper.sync(&chain()).unwrap(), "{program} rewrote an intact chain");
-                assert_eq!(inventory.differences().unwrap(), NONE);
+                assert_eq!(inventory.differences(), NONE);
                 iptables(damage);
-                assert_eq!(inventory.differences().unwrap(), [format!("{program} -t mangle: {expected}")]);
+                assert_eq!(inventory.differences(), [format!("{program} -t mangle: {expected}")]);
                 assert!(keeper.sync(&chain()).unwrap());
                 assert_eq!(iptables("-S"), installed, "{program} {damage}");
             }
 
             // Another program's own rule is no drift, but the jump moves ahead of it.
             iptables("-I PREROUTING -j ACCEPT");
-            assert_eq!(inventory.differences().unwrap(), NONE);
+            assert_eq!(inventory.differences(), NONE);
             assert!(keeper.sync(&chain()).unwrap());
             assert!(iptables("-S PREROUTING").ends_with("-j FAIRLEAD-HANDOFF\n-A PREROUTING -j ACCEPT\n"));
         });
@@ -192,7 +192,7 @@ fn rejected_chain_is_an_error() {
         let [mut invalid] = chain();
         invalid.rules = vec!["-j NO-SUCH-TARGET".to_owned()];
         assert!(ChainKeeper::new(&inventory, &HANDOFF_CHAINS, "iptables").sync(&[invalid]).is_err());
-        assert_eq!(inventory.differences().unwrap(), NONE);
+        assert_eq!(inventory.differences(), NONE);
     });
 }
 

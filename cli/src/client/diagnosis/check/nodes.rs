@@ -181,7 +181,7 @@ fn check_drift(node: &NodeProgress, dataplane: &NodeDataplane) -> Finding {
         Some(diff) => {
             let hint = format!(
                 "the agent repairs them automatically; to see whether it keeps happening, run `fairlead \
-                     events --for node/{}`",
+                     events --for node/{}` and read the agent's log",
                 node.name
             );
             Finding::wrong(format!("another program changed the kernel rules: {} difference(s)", diff.count), hint)
