@@ -201,8 +201,10 @@ pub async fn cleanup(chain_prefix: &str, state_dir: &Path) -> Result<(), AgentEr
         announce::remove_routes()?;
         crate::pod_network::remove_routes()?;
         host::undo_settings(&state_dir)?;
-        keeper::remove_all()?;
-        modes::clean_all(None, &names, &previous_prefixes)
+        // A chain that another program keeps from being removed is no reason to leave the data plane installed.
+        let removed = keeper::remove_all();
+        modes::clean_all(None, &names, &previous_prefixes)?;
+        Ok(removed?)
     })
     .await
 }

@@ -192,9 +192,17 @@ pub(crate) fn remove_chains_except(
             continue;
         }
         let mut keeper = ChainKeeper::new(&Inventory::default(), group, &table.program());
-        // If iptables is missing or cannot list the table, it has not put a chain there either.
-        if let Ok(listing) = keeper.list() {
-            keeper.sync_from(listing, &[])?;
+        match keeper.list() {
+            Ok(listing) => {
+                keeper.sync_from(listing, &[])?;
+            }
+            // Another program has added a rule that iptables cannot read since the chain was written.
+            Err(error) if group.names.iter().any(|chain| table.has_rules_in(group.table, chain)) => {
+                let chains = group.names.join(" and ");
+                return Err(KernelError::Refused(format!("cannot remove {chains}; delete it with nft: {error}")));
+            }
+            // iptables is missing, or the table was never one that it manages.
+            Err(_) => {}
         }
     }
     Ok(())

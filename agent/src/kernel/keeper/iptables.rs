@@ -19,6 +19,12 @@ impl IptablesTable {
         let backend = if self.is_legacy { "legacy" } else { "nft" };
         format!("{}-{backend}", default_iptables(self.family))
     }
+
+    /// Returns whether a chain of this table, which is called `table`, is known to have rules. It asks the kernel
+    /// directly, which is not possible for the legacy backend.
+    pub fn has_rules_in(self, table: &str, chain: &str) -> bool {
+        !self.is_legacy && Nftables::new(None).count_rules(self.family, table, chain).is_ok_and(|rules| rules > 0)
+    }
 }
 
 /// Returns the name of the program that uses the host's default backend.

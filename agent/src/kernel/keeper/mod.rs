@@ -35,8 +35,14 @@ use crate::kernel::{KernelError, catalog};
 /// Removes every table and chain of the [`catalog`].
 ///
 /// # Errors
-/// The first removal that fails.
+/// The first removal that fails. The others are still made.
 pub(crate) fn remove_all() -> Result<(), KernelError> {
-    catalog::TABLES.into_iter().try_for_each(remove_tables)?;
-    catalog::CHAIN_GROUPS.into_iter().try_for_each(remove_chains)
+    let mut result = Ok(());
+    for name in catalog::TABLES {
+        result = result.and(remove_tables(name));
+    }
+    for group in catalog::CHAIN_GROUPS {
+        result = result.and(remove_chains(group));
+    }
+    result
 }

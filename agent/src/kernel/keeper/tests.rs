@@ -236,6 +236,26 @@ fn cleanup_removes_the_whole_catalog_and_nothing_else() {
 }
 
 #[test]
+fn cleanup_names_a_chain_that_it_cannot_remove_and_goes_on() {
+    for obstacle in
+        ["add rule ip filter INPUT meta mark set numgen inc mod 2", "add rule ip filter FOREIGN jump FAIRLEAD-ACCEPT"]
+    {
+        on_new_host(|| {
+            for arguments in
+                ["-N FOREIGN", "-N FAIRLEAD-ACCEPT", "-A FAIRLEAD-ACCEPT -j ACCEPT", "-A INPUT -j FAIRLEAD-ACCEPT"]
+            {
+                sh(&format!("iptables-nft {arguments}"));
+            }
+            ChainKeeper::new(&Inventory::default(), &HANDOFF_CHAINS, "iptables-nft").sync(&chain()).unwrap();
+            nft(obstacle);
+            let error = remove_all().unwrap_err().to_string();
+            assert!(error.contains("FAIRLEAD-ACCEPT"), "{obstacle}: {error}");
+            assert!(!sh("nft list ruleset").contains(HANDOFF_CHAIN), "{obstacle}");
+        });
+    }
+}
+
+#[test]
 fn cleanup_creates_no_table() {
     on_new_host(|| {
         remove_all().unwrap();
