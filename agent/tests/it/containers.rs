@@ -61,6 +61,7 @@ enum Proxy {
     DeniesEvents,
     RemovesHeader,
     DeniesVersionedPaths,
+    ClosesOnVersionedPaths,
 }
 
 impl Api {
@@ -85,6 +86,10 @@ async fn check_version(State(engine): State<Engine>, request: Request, next: Nex
     let minor = path.strip_prefix("/v1.").map(|rest| rest.split_once('/').unwrap().0.parse::<u32>().unwrap());
     if minor.is_some() && api.proxy == Proxy::DeniesVersionedPaths {
         return StatusCode::FORBIDDEN.into_response();
+    }
+    if minor.is_some() && api.proxy == Proxy::ClosesOnVersionedPaths {
+        // Ends the connection's task without a response.
+        std::panic::resume_unwind(Box::new(()));
     }
     if !minor.map_or(api.accepts_unversioned, |minor| api.versions.contains(&minor)) {
         return (StatusCode::BAD_REQUEST, json!({"message": "unsupported version"}).to_string()).into_response();
@@ -450,6 +455,7 @@ async fn negotiates_an_api_version_that_engine_and_proxy_accept() {
         (behind(Proxy::RemovesHeader, 44..=60), "/v1.52"),
         (lenient(behind(Proxy::DeniesPing, 12..=41)), ""),
         (lenient(behind(Proxy::DeniesVersionedPaths, 44..=52)), ""),
+        (lenient(behind(Proxy::ClosesOnVersionedPaths, 44..=52)), ""),
     ];
     let checks = cases.map(async |(api, prefix)| {
         let dir = tempfile::tempdir().unwrap();

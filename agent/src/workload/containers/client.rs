@@ -96,8 +96,12 @@ impl EngineClient {
     /// Tries this client's version, because `/_ping` tells neither the engine's oldest version nor what a proxy allows.
     /// It asks for the container list, which every usable proxy must pass.
     async fn is_version_accepted(&self) -> Result<bool, EngineError> {
-        let response = self.get_head("/containers/json?all=1&limit=1").await?;
-        Ok(!response.status().is_client_error())
+        match self.get_head("/containers/json?all=1&limit=1").await {
+            Ok(response) => Ok(!response.status().is_client_error()),
+            // As for `/_ping`, this may be a proxy's denial.
+            Err(EngineError::Http(..)) => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     pub fn name(&self) -> String {
