@@ -9,6 +9,7 @@ import re
 import socket
 import sys
 import tarfile
+import time
 from collections.abc import Iterator
 from functools import partial
 from pathlib import Path
@@ -31,6 +32,8 @@ EVENT = "/api/v1/namespaces/shop/events/deployed"
 LEFT_OUT = re.compile(r"LOG(\.old\..*)?|audit\.log.*")
 # The gRPC and peer addresses end up in the fixtures, so they avoid the ports of a real server.
 PORTS = {"grpc": 17400, "peer": 17401, "https": 17443, "dns": 17453, "metrics": 17490}
+# Longer than a server's rate limit delays a node's report.
+QUIET_SECONDS = 6
 
 
 def manifest(kind: str, name: str, labels: Json | None = None, **fields: Any) -> Json:
@@ -115,6 +118,16 @@ class Recording:
             raise Failure(f"the agent has applied revision {revision}, not {at_least}")
         return revision
 
+    def wait_until_nodes_are_quiet(self) -> None:
+        """An agent keeps reporting for a while after its start, which would change the data after it was listed."""
+        nodes = None
+        for _ in range(10):
+            previous, nodes = nodes, self.json("get", "nodes")["items"]
+            if nodes == previous:
+                return
+            time.sleep(QUIET_SECONDS)
+        raise Failure("the nodes keep changing")
+
     @contextlib.contextmanager
     def running(self) -> Iterator[None]:
         self.cluster.start()
@@ -153,6 +166,7 @@ def record(binary: Path, output: Path, storage_format: int, machine_version: int
         cli("wait", "-n", "shop", "--for=condition=AddressAnnounced", "service/balanced")
     # The restart moves the data above into table files. The writes below stay in the write-ahead log.
     with recording.running():
+        recording.wait_until_nodes_are_quiet()
         cli("label", "-n", "shop", "service", "web", "tier=front")
         cluster.apply([service("web", selector={"app": "web"}, ports=[{"name": "http", "port": 8080}])], "-n", "shop")
         cli("delete", "-n", "shop", "service", "deleted")
