@@ -1,13 +1,13 @@
 //! Keeps the nftables tables and iptables chains of features in the kernel.
 //!
 //! A feature adds its names to the [`catalog`], and describes what it wants as a [`Table`] or as [`Chain`]s. A
-//! [`TableKeeper`] or [`ChainKeeper`] installs that, and repairs it whenever it is called again. [`maintain`] is the loop
+//! [`TableKeeper`] or [`ChainKeeper`] installs that, and repairs it whenever it is called again. [`maintain()`] is the loop
 //! for a feature that has none of its own. Each keeper enters what it has installed in the [`Inventory`], which
 //! `fairlead dataplane diff` compares with the kernel. [`remove_all`] serves `agent cleanup`.
 //!
 //! The data planes do not use this module, because their rules are far larger and change incrementally.
 //!
-//! Except for [`maintain`], everything here blocks and acts in the calling thread's network namespace.
+//! Except for [`maintain()`], everything here blocks and acts in the calling thread's network namespace.
 //!
 //! Invariant: dropping a keeper leaves its rules in the kernel.
 
