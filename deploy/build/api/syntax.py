@@ -16,6 +16,7 @@ PUBLIC_MODULES = {
     r"futures_core::(\w+)::": r"futures::\1::",
     r"hickory_net::": "hickory_server::net::",
     r"(hickory_proto|opentelemetry|tokio_util|tokio_stream)::(\w+)::(?:\w+::)*": r"\1::\2::",
+    r"nix::sys::(\w+)::": r"nix::sys::\1::",
     r"openraft::type_config::alias::": "openraft::alias::",
     r"rustls::verify::": "rustls::server::danger::",
     r"tonic_reflection::server::": "tonic_reflection::server::",

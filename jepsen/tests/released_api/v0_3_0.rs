@@ -258,8 +258,8 @@ const _: () = { fn call(a: &mut std::process::Command, b: std::path::PathBuf) ->
 const _: () = { fn call<'this>(a: &'this mut fairlead_testkit::process::Process) -> bool { <fairlead_testkit::process::Process>::is_running(a) } };
 const _: () = { fn call<'this>(a: &'this fairlead_testkit::process::Process) -> bool { <fairlead_testkit::process::Process>::is_stopped(a) } };
 const _: () = { fn call<'this>(a: &'this mut fairlead_testkit::process::Process) { <fairlead_testkit::process::Process>::kill_9(a) } };
-const _: () = { fn call<'this>(a: &'this mut fairlead_testkit::process::Process, b: nix::Signal) { <fairlead_testkit::process::Process>::send(a, b) } };
-const _: () = { fn call<'this>(a: &'this fairlead_testkit::process::Process, b: nix::Signal) { <fairlead_testkit::process::Process>::signal(a, b) } };
+const _: () = { fn call<'this>(a: &'this mut fairlead_testkit::process::Process, b: nix::sys::signal::Signal) { <fairlead_testkit::process::Process>::send(a, b) } };
+const _: () = { fn call<'this>(a: &'this fairlead_testkit::process::Process, b: nix::sys::signal::Signal) { <fairlead_testkit::process::Process>::signal(a, b) } };
 const _: () = { fn call<'this>(a: &'this mut fairlead_testkit::process::Process, b: std::time::Duration) -> Option<std::process::ExitStatus> { <fairlead_testkit::process::Process>::wait(a, b) } };
 const _: () = { fn call<'this>(a: &'this fairlead_testkit::process::Process) -> String { <fairlead_testkit::process::Process>::output(a) } };
 const _: () = { fn fields(value: &fairlead_testkit::process::Process) { match value { fairlead_testkit::process::Process { log: f0, .. } => { let _: &std::path::PathBuf = f0; } } } };
