@@ -119,7 +119,7 @@ class Recording:
         return revision
 
     def wait_until_nodes_are_quiet(self) -> None:
-        """An agent keeps reporting for a while after its start, which would change the data after it was listed."""
+        """An agent reports changes with a delay, which would change its Node after the objects were listed."""
         nodes = None
         for _ in range(10):
             previous, nodes = nodes, self.json("get", "nodes")["items"]
@@ -166,11 +166,11 @@ def record(binary: Path, output: Path, storage_format: int, machine_version: int
         cli("wait", "-n", "shop", "--for=condition=AddressAnnounced", "service/balanced")
     # The restart moves the data above into table files. The writes below stay in the write-ahead log.
     with recording.running():
-        recording.wait_until_nodes_are_quiet()
         cli("label", "-n", "shop", "service", "web", "tier=front")
         cluster.apply([service("web", selector={"app": "web"}, ports=[{"name": "http", "port": 8080}])], "-n", "shop")
         cli("delete", "-n", "shop", "service", "deleted")
         cluster.apply([service("last")], "-n", "default")
+        recording.wait_until_nodes_are_quiet()
         last = int(recording.json("get", "service", "last")["metadata"]["resourceVersion"])
         wait_until(partial(recording.agent_revision, last))
         revision = recording.agent_revision(last)
