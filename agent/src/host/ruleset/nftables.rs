@@ -6,18 +6,16 @@ use serde_json::Value;
 
 use super::expression::{Key, single_entry};
 use super::model::{Action, Base, Chain, Condition, Dnat, DnatPort, Family, Origin, Stage, Step, Table};
+use crate::kernel::catalog;
 
 /// The kernel's limit on the names of tables and chains, in bytes.
 const MAX_NAME: usize = 255;
-/// Fairlead's tables, which are not evaluated.
-const OWN_TABLES: [&str; 6] = [
-    crate::plan::nftables::structure::TABLE,
-    crate::plan::host::DNS_TABLE,
-    crate::plan::host::OUTLIER_TABLE,
-    crate::kernel::catalog::POOLS_TABLE,
-    crate::kernel::catalog::BRIDGES_TABLE,
-    crate::kernel::catalog::UPLINKS_TABLE,
-];
+
+/// Returns whether a table is evaluated. Fairlead's own are not, except for the pod network's, which is a firewall too.
+fn is_evaluated(table: &str) -> bool {
+    let is_own = table == crate::plan::nftables::structure::TABLE || catalog::TABLES.contains(&table);
+    !is_own || table == catalog::PODS_TABLE
+}
 
 /// The foreign `ip`, `ip6` and `inet` tables of a ruleset.
 #[derive(Default)]
@@ -33,7 +31,7 @@ pub fn parse(json: &str) -> Result<Listing, String> {
     for (kind, object) in objects.iter().filter_map(single_entry) {
         let family = family(&object["family"]);
         let table_name = name(&object[if kind == "table" { "name" } else { "table" }]);
-        let (Some(family), Some(table_name)) = (family, table_name.filter(|name| !OWN_TABLES.contains(name))) else {
+        let (Some(family), Some(table_name)) = (family, table_name.filter(|name| is_evaluated(name))) else {
             continue;
         };
         let key = (family.name(), table_name);
