@@ -141,8 +141,9 @@ impl Follower {
         let passed_before = self.followed.passed();
         loop {
             let ended = self.follow(&server).await;
-            // Comparisons keep their distance across streams. One has taken place if it found a faster server, and may
-            // have if the stream was busy enough to start one.
+            // A new stream must not compare the servers again right after the last one did. `Ok` is the result of a
+            // comparison. A stream that failed may have run one too, since `find_faster` starts one after `BUSY_READS`
+            // barriers. `passed` is the number of the latest barrier that was echoed.
             let may_have_compared = ended.is_ok() || self.followed.passed() >= passed_before + BUSY_READS;
             if may_have_compared {
                 self.next_comparison = Instant::now() + COMPARISON_INTERVAL;

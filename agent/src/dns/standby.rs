@@ -45,6 +45,7 @@ pub async fn run(
     let _lock = lock(&config.state_dir).map_err(|error| failed(&format!("{}: {error}", config.state_dir.display())))?;
     // The standby maintains the address too, because it must exist while no agent runs.
     if let Some(address) = prepare_address(DnsListen::NodeLocal, config.netns.clone(), mode).await {
+        // The standby sends no host report, so it passes no reporter, and the address's condition is only logged.
         tokio::spawn(log_panic("DNS address", address.maintain(None, cancel.clone())));
     }
     // The agent binds the node-local address itself, on the same port. The kernel prefers that socket to one with the
@@ -53,6 +54,7 @@ pub async fn run(
     while !cancel.is_cancelled() {
         // Serving consumes the sockets, so each round binds its own.
         let listeners = bind(config, wildcard, Role::Standby).await?;
+        // Tell the caller that the standby has started.
         if let Some(opened) = &config.opened {
             opened.notify_one();
         }

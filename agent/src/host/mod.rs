@@ -6,7 +6,7 @@
 //! routing. All of them publish `conditions`.
 //!
 //! Invariant: traffic that is not for a Service behaves as it would without the agent, and [`clean`] undoes every
-//! change.
+//! change. The exception is IPVS mode with a pod network, which turns on `ip_forward` and leaves it on.
 
 mod bridges;
 pub mod conditions;

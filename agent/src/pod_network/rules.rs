@@ -173,6 +173,7 @@ fn source_nat(plan: &Plan, masquerade_all: bool) -> Vec<String> {
     // The data plane masquerades such a packet and clears the mark, which the tunnel's outer packet would inherit.
     let mut rules = vec![format!("meta mark & {MASQUERADE_MARK:#x} != 0 return")];
     if masquerade_all {
+        // The data plane masquerades all ClusterIP traffic, so the rules below must not preserve its source address.
         rules.push("ct status dnat return".to_owned());
     }
     // The first translation wins, so translating an address to itself keeps the engine from masquerading.

@@ -43,7 +43,8 @@ impl<P: Plane> Reconciler<P> {
         None
     }
 
-    /// Picks up changed [`ClusterFacts`].
+    /// Picks up changed cluster facts: the ClusterIP ranges and the servers' addresses, which no Service may claim as
+    /// external addresses. The caller recompiles the Services and publishes the facts.
     fn refresh_cluster_facts(&mut self) {
         let cluster = self.shared.cluster();
         if ClusterFacts::from(&self.facts) == cluster {

@@ -292,6 +292,8 @@ impl NodeCertificate {
         let pem = to_pem(issued);
         move || {
             let write = |name, text: &str| write_private_for(&dir.join(name), text, owner);
+            // Each file is replaced atomically. The new certificate comes last, so that a crash cannot leave it
+            // without its CA, or overwrite the certificate in use before that is saved as the previous one.
             write(CA_FILE, &ca)?;
             if let Some(previous) = &previous {
                 write(PREVIOUS_FILE, previous)?;

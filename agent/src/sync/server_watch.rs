@@ -71,7 +71,9 @@ impl ServerWatch {
     pub(super) fn new(silent_hosts: Option<SilentHosts>, support: Option<watch::Receiver<FailoverSupport>>) -> Self {
         Self {
             silent_hosts,
+            // The receiver reports any value that it has not seen yet as a change, which fills this set.
             silent: BTreeSet::new(),
+            // Interfaces that are already up must not count as a restored network at the first change.
             interfaces: support.as_ref().map(|support| interface_names(&support.borrow())).unwrap_or_default(),
             support,
             addresses: BTreeMap::new(),

@@ -20,6 +20,8 @@ impl SyncClient {
             // Only the settings have changed, so there are no deltas to save.
             self.saver.save(&self.cluster, Vec::new()).await;
         }
+        // Certificate renewal and the DNS zone stream use this list. That stream also replaces it, so it can differ
+        // even if the settings have not changed.
         self.certificate.set_servers(merge_servers(&self.greeting.servers, &self.cluster.servers));
         Ok(())
     }

@@ -47,7 +47,8 @@ impl Installer {
             .map_err(|source| netlink_error("adding the node-local DNS address", source))?;
         let has_changed = match self {
             Self::Nftables(keeper) => {
-                // The caller may have seen a query go astray, for a reason that the keeper's counts do not show.
+                // The keeper detects drift only by counting rules and set elements, but the caller may have seen a
+                // query go astray for another reason. `forget` makes `sync` replace the table in any case.
                 keeper.forget();
                 keeper.sync(Some(&rules::table()))?;
                 true
