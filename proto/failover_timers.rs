@@ -200,7 +200,7 @@ pub(crate) mod leader {
     /// An owner of addresses, which sends a heartbeat every second, loses them after this much silence.
     pub const OWNER_SILENCE: Duration = Duration::from_secs(10);
     /// How long agents get to reconnect after the leader was cut off, unless their grace period is shorter. It covers
-    /// their longest backoff and a connection attempt that is under way, twice.
+    /// their longest backoff and a connection attempt that is in flight, twice.
     pub const RECONNECT_TIME: Duration = Duration::from_secs(15);
     /// How long an unresolved suspicion is kept after its last report, and a refuted one is remembered.
     pub const SUSPICION_LIFETIME: Duration = Duration::from_secs(5);

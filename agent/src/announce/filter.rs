@@ -1,7 +1,7 @@
 //! Keeps the tables of `filter_rules` in the calling thread's network namespace, and finds out what the host supports.
 //!
 //! Where nftables cannot copy packets, an iptables chain stands in for the `handoff_rules`. Where it has no `arp` family,
-//! the announcer is told to use its `fallback`.
+//! the announcer uses its `fallback`.
 
 use crate::announce::errors::ErrorLog;
 use crate::announce::filter_rules::{self, Inputs};

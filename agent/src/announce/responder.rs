@@ -177,7 +177,7 @@ impl Responder {
     }
 }
 
-/// Returns whether some node will answer ARP or NDP for the address, so that a handover has somebody to wait for.
+/// Returns whether some node will answer ARP or NDP for the address, so that a handover has a node to wait for.
 fn is_answered_by_a_node(assignment: &AddressAssignment) -> bool {
     !assignment.routed && !assignment.probing && !assignment.nodes.is_empty()
 }

@@ -152,7 +152,7 @@ impl Prober {
         self.attempts.cancel(endpoint);
     }
 
-    /// Discards what was under way when the agent stopped running. Responses may have been lost in that time, and
+    /// Discards what was in flight when the agent stopped running. Responses may have been lost in that time, and
     /// failing endpoints may have recovered.
     fn restart_after_stall(&mut self) {
         self.attempts.cancel_all();

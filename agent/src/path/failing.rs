@@ -194,7 +194,7 @@ impl Failing {
     /// Returns the reports that are new or due again, and an empty one for each node that has recovered.
     pub fn take_reports(&mut self, now: Instant) -> Vec<PathReport> {
         let mut by_node = self.failures_by_peer();
-        // A node that has recovered is told so, and need not wait for the last report to expire.
+        // A node that has recovered gets a report too, and need not wait for the last report to expire.
         for node in self.reported.keys() {
             by_node.entry(node.clone()).or_default();
         }

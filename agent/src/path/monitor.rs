@@ -43,7 +43,7 @@ struct Monitor {
     schedule: Schedule,
     watched_paths: WatchedPaths,
 
-    // What has been found, and who is told.
+    // What has been found, and where it is reported.
     failing: Failing,
     condition: Condition,
     publisher: Publisher,

@@ -285,7 +285,7 @@ impl Prober {
         let Some(owner) = key.scope.node() else {
             return Ok(None);
         };
-        // What the announcer knows saves a broadcast. A takeover is about that very holder, whoever else answers.
+        // What the announcer knows saves a broadcast. A takeover is about that very holder, even if others answer.
         let needs_fresh_answer = max_age <= FRESH && !key.scope.is_takeover();
         if segment.holder.is_some() && !needs_fresh_answer {
             return Ok(segment.holder);

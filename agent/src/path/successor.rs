@@ -1,4 +1,4 @@
-//! This node as a successor: the paths of the addresses that it would take over, and what the announcer is told of them.
+//! This node as a successor: the paths of the addresses that it would take over, and their results for the announcer.
 
 use super::catalog::Catalog;
 use super::prober::Prober;

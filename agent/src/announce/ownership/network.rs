@@ -29,7 +29,7 @@ impl Ownership {
     fn claimed_by_node(&mut self, now: Duration, claim: Claim, theirs: Signature) {
         let is_outdated = self.is_outdated(claim, theirs);
         self.heard_term = self.heard_term.max(Some(theirs.term));
-        // Such a node yields to whoever answers next, so nobody yields to it.
+        // Such a node yields to any host that answers next, so nobody yields to it.
         let is_handing_over = theirs.fitness == Fitness::HandingOver;
         let may_displace = is_handing_over || is_outdated || self.is_probing_against(theirs);
         match &mut self.phase {
@@ -91,7 +91,7 @@ impl Ownership {
         };
         holder.hear(claim, now);
         if let Phase::Standby(standby) = &mut self.phase {
-            // Entering the state again would drop its timer, and a confirmation that is under way.
+            // Entering the state again would drop its timer, and a confirmation that is in flight.
             standby.holder = holder;
             self.dispute(now);
         } else {

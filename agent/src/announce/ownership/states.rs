@@ -217,7 +217,7 @@ pub enum NeighborCaches {
 pub enum Announcements {
     /// None has been sent, because the view is in doubt and they could draw clients away from the rightful holder.
     Withheld { search_at: Duration },
-    /// A series is under way. `sent` of its frames are out, and the next is `due`.
+    /// A series has begun. `sent` of its frames are out, and the next is `due`.
     Sending { sent: usize, due: Duration },
     /// The series is complete. A settled holder has no search to make.
     Done { search_at: Option<Duration> },

@@ -61,7 +61,7 @@ impl Responder {
         });
     }
 
-    /// Uses a frame as evidence about its segment: an answer is a sign of life, and whoever asks can be a witness.
+    /// Uses a frame as evidence about its segment: an answer is a sign of life, and any host that asks can be a witness.
     fn note_neighbor(&mut self, now: Duration, interface: u32, message: &Message) {
         if message.is_answer
             && let Some(neighbor) = message.claimed
