@@ -1,17 +1,16 @@
-//! Checks with TCP connections whether another host is alive. Servers and agents both do this for the leader.
+//! Checks with half-open TCP connections whether another host is alive. Servers and agents both do this for the leader.
 //!
 //! Invariant: silence is conclusive only if every round of probes left this host on time. A process that was stalled, or
 //! a host without a route, has observed nothing.
 
-use crate::simulation;
 use crate::v1::HostCheckAnswer;
+use crate::{half_open, simulation};
 use std::future::poll_fn;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::task::Poll;
 use std::time::Duration;
-use tokio::net::TcpSocket;
 use tokio::time::Instant;
 
 /// Maximum number of addresses that one check sends echo requests to.
@@ -113,8 +112,7 @@ async fn connect(endpoint: SocketAddr) -> io::Result<()> {
     if endpoint.ip().is_unspecified() {
         return Err(io::ErrorKind::InvalidInput.into());
     }
-    let socket = if endpoint.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
-    socket.connect(endpoint).await.map(drop)
+    half_open::probe(endpoint).await
 }
 
 /// Waits for any attempt to end, and removes it. Cancel safe.
@@ -142,6 +140,7 @@ fn record(answer: &mut HostCheckAnswer, result: &io::Result<()>) -> bool {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use tokio::net::TcpSocket;
 
     /// Returns a socket that refuses connections until it listens, and its address.
     fn bound_socket() -> (TcpSocket, SocketAddr) {

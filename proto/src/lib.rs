@@ -14,6 +14,8 @@ pub mod enroll;
 pub mod error_chain;
 pub mod failpoint;
 pub mod fs;
+#[cfg(feature = "rpc")]
+pub mod half_open;
 pub mod hangs;
 #[cfg(feature = "rpc")]
 pub mod host_check;
