@@ -19,6 +19,16 @@ use std::collections::BTreeMap;
 #[doc(hidden)]
 pub use crate::compat::view::*;
 
+/// Stands for `Endpoint.unreachable` in a view, as the endpoint's `hostname`, which nodes do not otherwise get.
+/// Released agents would drop the field itself, and compute another digest.
+pub const UNREACHABLE_HOSTNAME: &str = "/unreachable";
+
+/// Returns whether an endpoint, from a view or from the API, is not ready only because its host does not respond.
+#[must_use]
+pub fn is_unreachable(endpoint: &Endpoint) -> bool {
+    endpoint.unreachable || endpoint.hostname == UNREACHABLE_HOSTNAME
+}
+
 /// The namespace and name of a Service or Pod.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct NamespacedName {

@@ -11,7 +11,7 @@ use crate::service::{Protocol, plan_frontends, plan_ports, target_address};
 use crate::{Family, NodeFacts};
 use fairlead_proto::model::annotations::CLOSE_ON_UNREADY;
 use fairlead_proto::v1::Endpoint;
-use fairlead_proto::view::{EndpointId, EndpointList, NamespacedName, ServiceView, endpoint_id};
+use fairlead_proto::view::{EndpointId, EndpointList, NamespacedName, ServiceView, endpoint_id, is_unreachable};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -53,7 +53,8 @@ impl ClosingServices {
             let Some(old) = change.old.as_ref().filter(|old| !old.lost && !remains(old)) else { continue };
             // The Service may still have an endpoint of this name. No pod's name starts with a slash.
             let pod_name = format!("/{}", old.pod_name);
-            let departed = Endpoint { pod_name, ready: false, serving: false, ..old.clone() };
+            // An empty host name also removes the mark of an unreachable endpoint, which would keep it in use.
+            let departed = Endpoint { pod_name, ready: false, serving: false, hostname: String::new(), ..old.clone() };
             closing.departed.insert(endpoint_id(&departed), (now_ms + LINGER_MS, departed));
             self.expiries.insert((now_ms + LINGER_MS, name.clone()));
         }
@@ -107,7 +108,11 @@ fn is_annotated(service: &ServiceView) -> bool {
 #[must_use]
 pub fn closed_endpoints(service: &ServiceView, facts: &NodeFacts) -> ClosedEndpoints {
     let item = service.item();
-    let ready: Vec<Endpoint> = service.endpoints.values().filter(|endpoint| endpoint.ready).collect();
+    let mut spared: Vec<Endpoint> = service.endpoints.values().filter(|endpoint| endpoint.ready).collect();
+    if spared.is_empty() {
+        // Their clients have nowhere else to go, and the host may merely have paused.
+        spared.extend(service.endpoints.values().filter(is_unreachable));
+    }
     let mut closed = ClosedEndpoints::new();
     for family in Family::ALL {
         let ports = plan_frontends(&item, facts, family).into_iter().map(|(port, _)| port);
@@ -115,7 +120,7 @@ pub fn closed_endpoints(service: &ServiceView, facts: &NodeFacts) -> ClosedEndpo
         let plans = ports.zip(plan_ports(service, facts, "", family));
         for (port, plan) in plans.filter(|(_, plan)| plan.protocol == Protocol::Tcp) {
             let open: BTreeSet<SocketAddr> =
-                ready.iter().filter_map(|endpoint| target_address(endpoint, port, facts)).collect();
+                spared.iter().filter_map(|endpoint| target_address(endpoint, port, facts)).collect();
             let unready = plan.kept.iter().filter(|address| !open.contains(address));
             for frontend in bindings([&plan]).into_keys() {
                 closed.extend(unready.clone().map(|address| (frontend, *address)));

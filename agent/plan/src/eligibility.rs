@@ -1,15 +1,18 @@
 //! Which traffic an endpoint is eligible for, and the order in which a traffic policy tries groups of endpoints.
 //!
 //! Selection follows kube-proxy (`CategorizeEndpoints`, KEP-1669 for terminating endpoints, KEP-3015 and KEP-4444 for
-//! traffic distribution).
+//! traffic distribution). Where that finds no endpoint, those on unreachable hosts are used.
 
 use crate::protocol::Protocol;
 use fairlead_proto::v1::Endpoint;
+use fairlead_proto::view::is_unreachable;
 
 /// Whether an endpoint may get new connections.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Rank {
     Unusable,
+    /// Its host does not respond, but may merely have paused. Waiting for it is better than being refused.
+    Unreachable,
     /// Terminating but still serving. Such endpoints are used only if none is ready.
     Fallback,
     Ready,
@@ -34,6 +37,7 @@ impl Eligibility {
         let rank = match weight {
             1.. if endpoint.ready => Rank::Ready,
             1.. if endpoint.serving && endpoint.terminating => Rank::Fallback,
+            1.. if is_unreachable(endpoint) => Rank::Unreachable,
             _ => Rank::Unusable,
         };
         Self {
@@ -54,22 +58,31 @@ pub(crate) enum Tier {
     Ready,
     FallbackOnNode,
     Fallback,
+    UnreachableOnNode,
+    Unreachable,
 }
 
 impl Tier {
     /// All tiers, in the order of their discriminants.
-    pub const ALL: [Self; 5] =
-        [Self::ReadyOnNode, Self::ReadyInZone, Self::Ready, Self::FallbackOnNode, Self::Fallback];
+    pub const ALL: [Self; 7] = [
+        Self::ReadyOnNode,
+        Self::ReadyInZone,
+        Self::Ready,
+        Self::FallbackOnNode,
+        Self::Fallback,
+        Self::UnreachableOnNode,
+        Self::Unreachable,
+    ];
     /// The tiers of the `Cluster` policy without a traffic distribution.
-    pub const CLUSTER: &[Self] = &[Self::Ready, Self::Fallback];
+    pub const CLUSTER: &[Self] = &[Self::Ready, Self::Fallback, Self::Unreachable];
     /// The tiers of the `Local` policy.
-    pub const LOCAL: &[Self] = &[Self::ReadyOnNode, Self::FallbackOnNode];
+    pub const LOCAL: &[Self] = &[Self::ReadyOnNode, Self::FallbackOnNode, Self::UnreachableOnNode];
 
     /// Returns the tiers of the `Cluster` policy for a value of `spec.trafficDistribution`.
     pub fn for_distribution(distribution: &str) -> &'static [Self] {
         match distribution {
-            "PreferSameNode" => &[Self::ReadyOnNode, Self::ReadyInZone, Self::Ready, Self::Fallback],
-            "PreferClose" | "PreferSameZone" => &[Self::ReadyInZone, Self::Ready, Self::Fallback],
+            "PreferSameNode" => &[Self::ReadyOnNode, Self::ReadyInZone, Self::Ready, Self::Fallback, Self::Unreachable],
+            "PreferClose" | "PreferSameZone" => &[Self::ReadyInZone, Self::Ready, Self::Fallback, Self::Unreachable],
             _ => Self::CLUSTER,
         }
     }
@@ -81,6 +94,9 @@ impl Tier {
             Self::Ready => endpoint.rank == Rank::Ready,
             Self::FallbackOnNode => endpoint.rank == Rank::Fallback && endpoint.is_on_node,
             Self::Fallback => endpoint.rank == Rank::Fallback,
+            // A host that returns gets the view in which it is unreachable, before it can say otherwise.
+            Self::UnreachableOnNode => endpoint.rank == Rank::Unreachable && endpoint.is_on_node,
+            Self::Unreachable => endpoint.rank == Rank::Unreachable,
         }
     }
 }

@@ -10,6 +10,7 @@
 //! in a conflicting pod CIDR or belongs to a pod on another node, because packets to it might reach the wrong pod.
 
 use crate::ranges::{Stack, family_of};
+use crate::version::FALSE_ALARMS_VERSION;
 use fairlead_proto::model::annotations;
 use fairlead_proto::model::pod_network::{of_node, parse_cidrs};
 use fairlead_proto::v1::{
@@ -89,9 +90,11 @@ pub(super) fn copied_fields(service: &Service, rules: Rules) -> Endpoints {
 pub(super) fn without_selector(record: &Endpoints) -> Endpoints {
     let is_listed =
         |endpoint: &&Endpoint| !record.named_ports_only || !endpoint.ports.is_empty() || !endpoint.slice.is_empty();
+    // Nothing would tell such an endpoint that its host has returned, or is lost.
+    let as_manual = |endpoint: &Endpoint| Endpoint { unreachable: false, ..endpoint.clone() };
     Endpoints {
         metadata: record.metadata.clone(),
-        endpoints: record.endpoints.iter().filter(is_listed).cloned().collect(),
+        endpoints: record.endpoints.iter().filter(is_listed).map(as_manual).collect(),
         extra_json: record.extra_json.clone(),
         ..Endpoints::default()
     }
@@ -198,7 +201,24 @@ fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, location: Locatio
         weight: weight(metadata),
         lost,
         slice: String::new(),
+        unreachable: !publish_not_ready && !lost && is_on_unreachable_host(pod),
     })
+}
+
+/// Returns true if the pod was in service until its host stopped responding. Any other pod keeps its own reason.
+pub(super) fn is_on_unreachable_host(pod: &Pod) -> bool {
+    let readiness = pod_conditions(pod).iter().find(|condition| condition.is_readiness());
+    readiness.is_some_and(|condition| !condition.is_true() && condition.reason == HOST_UNREACHABLE)
+}
+
+/// Clears the field of derived endpoints that an older machine version does not store. [`Rules`] cannot say so,
+/// because it is a released type.
+pub(super) fn limit_to_version(endpoints: &mut [Endpoint], machine_version: u32) {
+    if machine_version < FALSE_ALARMS_VERSION {
+        for endpoint in endpoints {
+            endpoint.unreachable = false;
+        }
+    }
 }
 
 /// Returns a pod's relative share of new connections, or `None` if it has no valid weight annotation.

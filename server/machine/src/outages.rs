@@ -3,7 +3,8 @@
 //! | Outage | Pods | Established connections |
 //! |---|---|---|
 //! | agent silent | unchanged | kept |
-//! | host unreachable, shutdown | not ready | kept |
+//! | host unreachable | not ready, but used if there is no other endpoint | kept |
+//! | shutdown | not ready | kept |
 //! | lost | not ready | cut |
 //!
 //! Within one lease epoch an outage only moves down this table. Only NodeUp ends it.

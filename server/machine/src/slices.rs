@@ -57,6 +57,7 @@ fn endpoint(slice_endpoint: &SliceEndpoint, slice: &str, ports: &[EndpointPort])
         weight: None,
         lost: false,
         slice: slice.to_owned(),
+        unreachable: false,
     })
 }
 

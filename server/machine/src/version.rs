@@ -20,7 +20,7 @@ pub use crate::compat::version::*;
 
 /// The newest machine version that this binary supports. A member whose `State::machine_version` is higher cannot
 /// interpret the log and must stop.
-pub const MACHINE_VERSION: u32 = 17;
+pub const MACHINE_VERSION: u32 = 18;
 
 /// The machine version from which host networks are taken into account: host reports are stored, allocation avoids the
 /// networks and addresses of hosts, pods follow their node's address, a port's `hostIP` selects its `hostPort`, and
@@ -56,6 +56,10 @@ pub const APPLICATIONS_VERSION: u32 = 16;
 
 /// The machine version from which the servers allocate the ranges of the pod network.
 pub(crate) const POD_NETWORK_VERSION: u32 = 17;
+
+/// The machine version from which a false alarm does no harm: endpoints on an unreachable host are marked, an address
+/// records its former owners and stays with the Services that can be served, and probes and patience have annotations.
+pub(crate) const FALSE_ALARMS_VERSION: u32 = 18;
 
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
 /// [`MACHINE_VERSION`] and adding a case here.

@@ -8,7 +8,7 @@ use crate::machine::ranges::Cidrs;
 use crate::machine::{Snapshot, State};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{
-    Endpoint, Kind, Object, ZoneEndpoint, ZoneNode, ZonePod, ZonePort, ZoneService, ZoneSettings, ZoneUpdate,
+    Endpoint, Endpoints, Kind, Object, ZoneEndpoint, ZoneNode, ZonePod, ZonePort, ZoneService, ZoneSettings, ZoneUpdate,
 };
 use fairlead_server_dns::zone::Zone;
 use fairlead_server_dns::{ZoneData, encode_address};
@@ -129,8 +129,19 @@ fn has_endpoints(service: Option<&Object>) -> bool {
     service.and_then(|service| service.as_service()?.spec.as_ref()).is_some_and(|spec| !spec.is_external_name())
 }
 
-/// Returns a Service with the ready endpoints of `record`, sorted and without duplicates. `Endpoint::ready` already accounts
-/// for `publishNotReadyAddresses`.
+/// Returns the endpoints that have records: the ready ones, which accounts for `publishNotReadyAddresses`.
+///
+/// If none is ready, those on unreachable hosts stay, so that clients wait for a host that has merely paused. A large
+/// record may be partial, and so does not tell whether any is ready.
+fn published_endpoints(record: &Endpoints) -> impl Iterator<Item = &Endpoint> {
+    let keeps_unreachable = !record.large && !record.endpoints.iter().any(|endpoint| endpoint.ready);
+    record.endpoints.iter().filter(move |endpoint| {
+        let is_kept = keeps_unreachable && endpoint.unreachable && !endpoint.terminating;
+        endpoint.ready || is_kept
+    })
+}
+
+/// Returns a Service with the published endpoints of `record`, sorted and without duplicates.
 fn zone_service(key: &Key, service: Option<ObjectRef>, record: Option<ObjectRef>) -> Option<ZoneService> {
     let service = service?;
     let spec = service.as_service()?.spec.as_ref()?;
@@ -138,8 +149,8 @@ fn zone_service(key: &Key, service: Option<ObjectRef>, record: Option<ObjectRef>
     if spec.is_external_name() {
         return Some(ZoneService { name, external_name: Some(spec.external_name.clone()), ..ZoneService::default() });
     }
-    let all = record.iter().filter_map(|record| record.as_endpoints()).flat_map(|record| &record.endpoints);
-    let mut endpoints: Vec<ZoneEndpoint> = all.filter(|endpoint| endpoint.ready).filter_map(zone_endpoint).collect();
+    let published = record.iter().filter_map(|record| record.as_endpoints()).flat_map(published_endpoints);
+    let mut endpoints: Vec<ZoneEndpoint> = published.filter_map(zone_endpoint).collect();
     endpoints.sort_by(|left, right| (left.address.len(), &left.address).cmp(&(right.address.len(), &right.address)));
     endpoints.dedup();
     let cluster_ips = spec.cluster_ips.iter().chain(spec.cluster_ips.is_empty().then_some(&spec.cluster_ip));

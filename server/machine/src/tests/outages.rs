@@ -47,6 +47,42 @@ fn outages_only_get_more_severe_until_the_agent_returns() {
     }
 }
 
+fn is_unreachable(world: &World) -> bool {
+    world.get(Kind::Endpoints, "web").unwrap().as_endpoints().unwrap().endpoints[0].unreachable
+}
+
+#[test]
+fn endpoint_is_unreachable_until_its_pod_is_reported_or_its_node_is_lost() {
+    for (outage, expected) in [(AgentSilent, false), (HostUnreachable, true), (Shutdown, false), (Lost, false)] {
+        let mut world = world_with_pod();
+        world.expire_with("n1", outage, &[]);
+        assert_eq!(is_unreachable(&world), expected, "{outage:?}");
+        world.node_up("n1", "192.168.0.1");
+        assert_eq!(is_unreachable(&world), expected, "{outage:?}");
+        world.report("a", |report| (report.ready, report.reason) = (false, "ProbeFailed".into()));
+        assert!(!is_unreachable(&world));
+        world.expire_with("n1", HostUnreachable, &[]);
+        assert!(!is_unreachable(&world), "it was not in service");
+    }
+    let mut world = world_with_pod();
+    world.expire_with("n1", HostUnreachable, &[]);
+    world.expire_with("n1", Lost, &[]);
+    assert!(!is_unreachable(&world));
+}
+
+#[test]
+fn endpoint_is_marked_as_unreachable_only_from_version_18() {
+    let mut world = World::new();
+    world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 17 }));
+    world.node_up("n1", "192.168.0.1");
+    world.create(service("web"));
+    world.create(pod_on("n1", "a", "web", "10.1.0.1"));
+    world.expire_with("n1", HostUnreachable, &[]);
+    assert!(!is_unreachable(&world));
+    world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 18 }));
+    assert!(is_unreachable(&world));
+}
+
 #[test]
 fn pod_that_failed_its_probe_keeps_its_reason() {
     let mut world = world_with_pod();

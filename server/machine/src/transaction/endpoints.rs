@@ -75,6 +75,7 @@ impl Transaction<'_> {
             }
             (false, ..) => return None,
         };
+        derive::limit_to_version(&mut record.endpoints, self.state.machine_version());
         if record.derived || record.from_slices {
             record = self.with_server_metadata(record, service, old);
         }

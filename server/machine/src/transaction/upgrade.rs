@@ -6,29 +6,34 @@ use super::{DirtyScope, Transaction};
 use crate::derive::{self, Rules};
 use crate::ranges::{Stack, family_of};
 use crate::state::Selection;
-use crate::version::{APPLICATIONS_VERSION, LIMITS_VERSION, TAKEOVER_VERSION};
+use crate::version::{APPLICATIONS_VERSION, FALSE_ALARMS_VERSION, LIMITS_VERSION, TAKEOVER_VERSION};
 use fairlead_proto::model::ObjectRef;
 use fairlead_proto::v1::{Kind, Pod};
 
 impl Transaction<'_> {
     /// Marks what differs between the old and the current version and rules as dirty.
     pub(crate) fn upgrade_from(&mut self, old_version: u32, old_rules: Rules) {
-        if old_version < TAKEOVER_VERSION && self.state.machine_version() >= TAKEOVER_VERSION {
+        let new_version = self.state.machine_version();
+        let reaches = |version: u32| old_version < version && new_version >= version;
+        if reaches(TAKEOVER_VERSION) || reaches(FALSE_ALARMS_VERSION) {
             for (pool, _) in self.state.address_pools() {
                 self.dirty.balancers.record_addresses(self.state.balancers().assigned_from(pool));
             }
         }
-        if old_version < LIMITS_VERSION && self.state.machine_version() >= LIMITS_VERSION {
+        if reaches(FALSE_ALARMS_VERSION) {
+            self.mark_services_of_pods(derive::is_on_unreachable_host);
+        }
+        if reaches(LIMITS_VERSION) {
             self.dirty.addresses.extend(self.state.contested_addresses());
             self.mark_oversized_services();
         }
-        if old_version < APPLICATIONS_VERSION && self.state.machine_version() >= APPLICATIONS_VERSION {
+        if reaches(APPLICATIONS_VERSION) {
             let quotas = self.state.list_stored_after(Kind::ResourceQuota, "", None);
             self.dirty.quotas.extend(quotas.map(|(key, _)| key.namespace.clone()));
         }
         let rules = self.state.rules();
         if rules.host_ips != old_rules.host_ips {
-            self.mark_pods_at_host_ips();
+            self.mark_services_of_pods(|pod| derive::host_ports(pod).any(|port| !port.host_ip.is_empty()));
         }
         if rules.outages != old_rules.outages {
             self.mark_nodes_no_longer_lost(old_rules);
@@ -50,10 +55,9 @@ impl Transaction<'_> {
         }
     }
 
-    /// Marks the endpoints that change when [`Rules::host_ips`] takes effect.
-    fn mark_pods_at_host_ips(&mut self) {
-        let has_host_ip = |pod: &Pod| derive::host_ports(pod).any(|port| !port.host_ip.is_empty());
-        let pods = self.state.list(Kind::Pod, "").filter(|object| object.as_pod().is_some_and(has_host_ip));
+    /// Marks the endpoints of the pods that a new rule affects.
+    fn mark_services_of_pods(&mut self, is_affected: fn(&Pod) -> bool) {
+        let pods = self.state.list(Kind::Pod, "").filter(|object| object.as_pod().is_some_and(is_affected));
         let pods: Vec<ObjectRef> = pods.collect();
         for pod in pods.iter().filter_map(|object| object.as_pod()) {
             self.mark_services_of(pod);
