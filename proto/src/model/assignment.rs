@@ -4,7 +4,7 @@
 //! the server. The value is a JSON list, in which readers ignore unknown fields.
 
 use crate::json::is_default;
-use crate::v1::{AddressAssignment, ServiceItem, SkippedAddress};
+use crate::v1::{AddressAssignment, FormerOwner, ServiceItem, SkippedAddress};
 use serde::{Deserialize, Serialize};
 
 /// The key of the entry. It is not a valid annotation name, so no user's annotation can have it.
@@ -31,12 +31,28 @@ struct Entry {
     conflict: String,
     #[serde(skip_serializing_if = "is_default")]
     former_owner: String,
+    #[serde(skip_serializing_if = "Vec::is_empty", with = "former_owners")]
+    former_owners: Vec<FormerOwner>,
     #[serde(skip)]
     skipped: Vec<SkippedAddress>,
     #[serde(skip)]
     never_owned: bool,
     #[serde(skip)]
     last_resort: bool,
+}
+
+/// Encodes each former owner as a pair of its name and its generation.
+mod former_owners {
+    use super::{Deserialize as _, FormerOwner};
+
+    pub(super) fn serialize<S: serde::Serializer>(owners: &[FormerOwner], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_seq(owners.iter().map(|owner| (&owner.node, owner.generation)))
+    }
+
+    pub(super) fn deserialize<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Vec<FormerOwner>, D::Error> {
+        let pairs = Vec::<(String, u64)>::deserialize(deserializer)?;
+        Ok(pairs.into_iter().map(|(node, generation)| FormerOwner { node, generation }).collect())
+    }
 }
 
 /// Returns the value for [`ITEM_KEY`]. Equal assignments give equal values.

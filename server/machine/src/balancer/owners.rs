@@ -3,12 +3,15 @@
 use super::election::Election;
 use super::successors;
 use crate::State;
-use crate::version::TAKEOVER_VERSION;
+use crate::version::{FALSE_ALARMS_VERSION, TAKEOVER_VERSION};
 use fairlead_proto::model::ObjectRef;
 use fairlead_proto::model::pool::ROUTED;
-use fairlead_proto::v1::AddressAssignment;
+use fairlead_proto::v1::{AddressAssignment, FormerOwner};
 use std::cmp::Reverse;
 use std::net::IpAddr;
+
+/// Maximum number of former owners. Each is a hop for the packets of the oldest one's connections.
+const MAX_FORMER_OWNERS: usize = 4;
 
 /// Returns the stored assignment of an address. While an entry updates the holders one by one, this is the newest.
 pub(crate) fn current(holders: &[ObjectRef], address: IpAddr) -> Option<&AddressAssignment> {
@@ -68,6 +71,9 @@ fn with_owner(state: &State, current: &AddressAssignment, nodes: Vec<String>) ->
         new.last_resort = false;
         let previous = current.nodes.first().filter(|_| !current.routed).unwrap_or(&current.former_owner);
         new.former_owner = if new.nodes.contains(previous) { String::new() } else { previous.clone() };
+        if state.machine_version() >= FALSE_ALARMS_VERSION {
+            new.former_owners = former_owners(current, &new.nodes);
+        }
     }
     if let Some(owner) = new.nodes.first() {
         new.probing |= std::mem::take(&mut new.never_owned);
@@ -78,6 +84,21 @@ fn with_owner(state: &State, current: &AddressAssignment, nodes: Vec<String>) ->
         }
     }
     new
+}
+
+/// Returns the former owners once the address has moved from the owner in `current` to the one in `nodes`, if any.
+fn former_owners(current: &AddressAssignment, nodes: &[String]) -> Vec<FormerOwner> {
+    let mut owners = current.former_owners.clone();
+    // A node that was still probing the address has no connections.
+    if let Some(owner) = current.nodes.first()
+        && !current.routed
+        && !current.probing
+    {
+        owners.insert(0, FormerOwner { node: owner.clone(), generation: current.generation });
+    }
+    owners.retain(|owner| !nodes.contains(&owner.node));
+    owners.truncate(MAX_FORMER_OWNERS);
+    owners
 }
 
 /// Returns the addresses whose nodes may change because a node's lease or `Announcer` has changed: those that it owns
