@@ -39,6 +39,8 @@ struct Entry {
     never_owned: bool,
     #[serde(skip)]
     last_resort: bool,
+    #[serde(skip)]
+    services_without_endpoint: Vec<String>,
 }
 
 /// Encodes each former owner as a pair of its name and its generation.

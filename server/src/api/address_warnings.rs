@@ -5,7 +5,7 @@
 use crate::api::pool_status;
 use crate::machine::State;
 use fairlead_proto::model::Key;
-use fairlead_proto::model::annotations::LOAD_BALANCER_IPS;
+use fairlead_proto::model::annotations::{ALLOW_SHARED_IP, LOAD_BALANCER_IPS};
 use fairlead_proto::v1::{Kind, Object, Service};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -24,6 +24,7 @@ pub fn warnings(state: &State, written: &Object, can_read_namespace: impl Fn(&st
         pool_status::pending_message(service).map(|cause| format!("the Service is waiting for an address: {cause}"));
     let mut warnings: Vec<String> = pending.into_iter().collect();
     warnings.extend(ignored_request_warning(service));
+    warnings.extend(sharing_warning(state, &key, service));
     // The state machine has already checked the addresses that it assigned.
     let mut addresses = external_addresses(service);
     for assignment in &service.assignments {
@@ -79,6 +80,37 @@ fn conflicts<'a>(state: &State, key: &Key, service: &Service, addresses: &BTreeS
         }
     }
     conflicts
+}
+
+/// Returns a warning if the Service shares an address with another that may need a different node to announce it.
+fn sharing_warning(state: &State, key: &Key, service: &Service) -> Option<String> {
+    let selector = local_selector(service)?;
+    let sharing_key = service.metadata.as_ref()?.annotations.get(ALLOW_SHARED_IP)?;
+    for (other_key, entry) in state.list_stored_after(Kind::Service, &key.namespace, None) {
+        if other_key == key || !entry.may_contain(&[sharing_key.as_str()]) {
+            continue;
+        }
+        let object = entry.object();
+        let Some(other) = object.as_service() else { continue };
+        let is_shared = |ip: &&String| other.assignments.iter().any(|assignment| assignment.ip == **ip);
+        let shared = service.assignments.iter().map(|assignment| &assignment.ip).find(is_shared);
+        if let Some(address) = shared
+            && local_selector(other).is_some_and(|other| other != selector)
+        {
+            return Some(format!(
+                "{address} is shared with service {}, and both have externalTrafficPolicy Local but select different \
+                 pods; one of them is not served unless some node has ready endpoints of both",
+                other_key.name
+            ));
+        }
+    }
+    None
+}
+
+/// Returns the selector of a Service whose `externalTrafficPolicy` is Local.
+fn local_selector(service: &Service) -> Option<&BTreeMap<String, String>> {
+    let spec = service.spec.as_ref()?;
+    spec.is_external_traffic_local().then_some(&spec.selector)
 }
 
 /// Returns a warning if a pool assigned an address without regard to `spec.loadBalancerIP`, which Kubernetes does not

@@ -1,12 +1,12 @@
 //! Chooses the nodes that announce an address.
 //!
-//! Every move breaks the connections that pass through the former owner, so a node keeps an address for as long as it
-//! is eligible and no other has a better [`Fitness`].
+//! A node keeps an address for as long as it is eligible and no other has a better [`Fitness`]. A shared address goes
+//! to a node that serves the most of its Services, so that one without endpoints does not take the others down.
 
 use crate::State;
 use crate::balancer_index::entries::{self, Announcer};
-use crate::endpoint_hosts::EndpointHosts;
-use crate::version::TAKEOVER_VERSION;
+use crate::endpoint_hosts::{Counts, EndpointHosts};
+use crate::version::{FALSE_ALARMS_VERSION, TAKEOVER_VERSION};
 use fairlead_proto::model::pool::{MAX_ROUTED_NODES, ROUTED};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{AddressAssignment, AddressPoolSpec, Kind};
@@ -18,10 +18,22 @@ pub(super) struct Election<'a> {
     pub address: IpAddr,
     spec: &'a AddressPoolSpec,
     routed: bool,
-    /// The holders, as `namespace/name`.
-    services: Vec<String>,
-    /// Where the endpoints of each holder whose `externalTrafficPolicy` is Local are.
-    local_endpoints: Vec<EndpointHosts>,
+    holders: Vec<Holder>,
+}
+
+/// A Service that has the address.
+struct Holder {
+    /// `namespace/name`.
+    name: String,
+    /// Where its endpoints are, if its `externalTrafficPolicy` is Local.
+    local_endpoints: Option<EndpointHosts>,
+}
+
+/// Whether a node's own report of the Services that it cannot serve counts against it.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reports {
+    Counted,
+    Ignored,
 }
 
 /// How well a node that can announce an address is suited to it. Lower is better, and earlier fields weigh more.
@@ -29,8 +41,9 @@ pub(super) struct Election<'a> {
 pub(super) struct Fitness {
     /// ARP and NDP requests do not reach a node on another network.
     pub outside_subnet: bool,
-    /// The node has reported that it cannot serve a holder.
-    pub unserved: bool,
+    /// The number of holders that the node cannot serve, by its own report or for lack of a local endpoint. Before
+    /// machine version 18, several count as one.
+    pub unserved: usize,
     pub drained: bool,
     /// A Local holder has only terminating endpoints on the node.
     pub terminating: bool,
@@ -50,13 +63,23 @@ struct Rank<'a> {
 
 impl<'a> Election<'a> {
     pub(super) fn new(state: &'a State, address: IpAddr, spec: &'a AddressPoolSpec, holders: &[ObjectRef]) -> Self {
-        let local_holders = holders.iter().filter(|object| object.as_service().is_some_and(entries::is_local));
-        let local_endpoints = local_holders.map(|object| {
-            let metadata = object.metadata();
-            state.endpoint_hosts(&Key::new(Kind::Endpoints, &metadata.namespace, &metadata.name))
-        });
-        let services = holders.iter().map(|object| object.key().path()).collect();
-        Self { state, address, spec, routed: spec.mode == ROUTED, services, local_endpoints: local_endpoints.collect() }
+        let holder = |object: &ObjectRef| {
+            let key = object.key();
+            let is_local = object.as_service().is_some_and(entries::is_local);
+            let endpoints = Key::new(Kind::Endpoints, &key.namespace, &key.name);
+            Holder { name: key.path(), local_endpoints: is_local.then(|| state.endpoint_hosts(&endpoints)) }
+        };
+        Self { state, address, spec, routed: spec.mode == ROUTED, holders: holders.iter().map(holder).collect() }
+    }
+
+    /// Returns the highest value that [`Fitness::unserved`] can have.
+    pub(super) fn max_unserved(&self) -> usize {
+        if self.may_serve_some() { self.holders.len() } else { 1 }
+    }
+
+    /// Returns true if a node may announce a shared address although it serves only some of the holders.
+    fn may_serve_some(&self) -> bool {
+        self.state.machine_version() >= FALSE_ALARMS_VERSION
     }
 
     /// Returns the nodes, ordered by name.
@@ -65,8 +88,9 @@ impl<'a> Election<'a> {
         let wanted = if self.routed { MAX_ROUTED_NODES } else { 1 };
         let rank = |(name, node): (&'a str, &'a Announcer)| {
             let is_new = !current.nodes.iter().any(|own| own == name);
-            let mut fitness = self.fitness(name, node).filter(|fitness| !(is_new && fitness.drained))?;
-            fitness.unserved &= is_new || self.routed || !current.last_resort;
+            let is_last_resort = !is_new && !self.routed && current.last_resort;
+            let reports = if is_last_resort { Reports::Ignored } else { Reports::Counted };
+            let fitness = self.weigh(name, node, reports).filter(|fitness| !(is_new && fitness.drained))?;
             Some(Rank {
                 fitness,
                 is_new,
@@ -91,6 +115,10 @@ impl<'a> Election<'a> {
 
     /// Returns the fitness of a node, or `None` if it cannot announce the address.
     pub(super) fn fitness(&self, name: &str, node: &Announcer) -> Option<Fitness> {
+        self.weigh(name, node, Reports::Counted)
+    }
+
+    fn weigh(&self, name: &str, node: &Announcer, reports: Reports) -> Option<Fitness> {
         let spec = self.spec;
         let supports_mode = if self.routed { node.routed } else { node.layer2 };
         let is_able = supports_mode
@@ -100,26 +128,66 @@ impl<'a> Election<'a> {
         if !is_able {
             return None;
         }
-        // Terminating endpoints still serve if they are the last ones. Earlier versions count them only on a drained
-        // node, and do not rank by them.
-        let ranks_terminating = self.state.machine_version() >= TAKEOVER_VERSION;
+
+        let mut without_endpoint = 0;
+        let mut unserved = 0;
         let mut terminating = false;
-        for counts in self.local_endpoints.iter().map(|hosts| hosts.on_node(name, self.address.is_ipv6())) {
-            if counts.ready == 0 && (counts.serving == 0 || !(ranks_terminating || node.drained)) {
-                return None;
+        for holder in &self.holders {
+            if self.lacks_endpoint(holder, name, node) {
+                without_endpoint += 1;
+                unserved += 1;
+                continue;
             }
-            terminating |= ranks_terminating && counts.ready == 0;
+            if reports == Reports::Counted && node.fails(&holder.name) {
+                unserved += 1;
+            }
+            terminating |= self.counts(holder, name).is_some_and(|counts| counts.ready == 0);
+        }
+        let serves_none = without_endpoint == self.holders.len();
+        if without_endpoint > 0 && (serves_none || !self.may_serve_some()) {
+            return None;
         }
         Some(Fitness {
             outside_subnet: !self.routed && !node.has_subnet(self.address),
-            unserved: node.fails_any(&self.services),
+            unserved: unserved.min(self.max_unserved()),
             drained: node.drained,
-            terminating,
+            terminating: terminating && self.state.machine_version() >= TAKEOVER_VERSION,
         })
+    }
+
+    /// Returns the numbers of a holder's endpoints on a node, or `None` if its policy is not Local.
+    fn counts(&self, holder: &Holder, name: &str) -> Option<Counts> {
+        let hosts = holder.local_endpoints.as_ref()?;
+        Some(hosts.on_node(name, self.address.is_ipv6()))
+    }
+
+    /// Returns true if a holder needs an endpoint on the node, and has none.
+    fn lacks_endpoint(&self, holder: &Holder, name: &str, node: &Announcer) -> bool {
+        let Some(counts) = self.counts(holder, name) else { return false };
+        // Terminating endpoints still serve if they are the last ones. Earlier versions count them only on a drained
+        // node.
+        let counts_terminating = self.state.machine_version() >= TAKEOVER_VERSION || node.drained;
+        let has_terminating = counts_terminating && counts.serving > 0;
+        counts.ready == 0 && !has_terminating
+    }
+
+    /// Returns the holders, in order, that lack an endpoint on one of these nodes.
+    pub(super) fn holders_without_endpoint(&self, nodes: &[String]) -> Vec<String> {
+        let index = self.state.balancers();
+        let mut names = Vec::new();
+        for holder in &self.holders {
+            let mut announcers = nodes.iter().filter_map(|name| index.named_announcer(name));
+            if announcers.any(|(name, node)| self.lacks_endpoint(holder, name, node)) {
+                names.push(holder.name.clone());
+            }
+        }
+        names.sort();
+        names
     }
 
     /// Returns true if a node has reported that it cannot serve a holder.
     pub(super) fn is_unserved_on(&self, name: &str) -> bool {
-        self.state.balancers().announcer(name).is_some_and(|node| node.fails_any(&self.services))
+        let Some(node) = self.state.balancers().announcer(name) else { return false };
+        self.holders.iter().any(|holder| node.fails(&holder.name))
     }
 }

@@ -3,6 +3,7 @@
 use super::election::Election;
 use super::successors;
 use crate::State;
+use crate::balancer_index::entries::Announcer;
 use crate::version::{FALSE_ALARMS_VERSION, TAKEOVER_VERSION};
 use fairlead_proto::model::ObjectRef;
 use fairlead_proto::model::pool::ROUTED;
@@ -42,6 +43,7 @@ pub(super) fn assignment(
         assignment.last_resort &= assignment.nodes.iter().any(|owner| election.is_unserved_on(owner));
         assignment
     };
+    assignment.services_without_endpoint = election.holders_without_endpoint(&assignment.nodes);
     (assignment.ip, assignment.pool) = (address.to_string(), pool.to_owned());
     (assignment.interfaces, assignment.routed) = (spec.interfaces.clone(), routed);
     Some(assignment)
@@ -57,8 +59,8 @@ pub(crate) fn taken_over(
     let mut assignment = with_owner(state, current, vec![successor.to_owned()]);
     assignment.successors.retain(|name| name != successor);
     assignment.successors.extend(current.nodes.iter().cloned());
-    let services: Vec<String> = holders.iter().map(|object| object.key().path()).collect();
-    assignment.last_resort = state.balancers().announcer(successor).is_some_and(|node| node.fails_any(&services));
+    let fails_a_holder = |node: &Announcer| holders.iter().any(|object| node.fails(&object.key().path()));
+    assignment.last_resort = state.balancers().announcer(successor).is_some_and(fails_a_holder);
     assignment
 }
 
@@ -111,6 +113,9 @@ pub(super) fn affected_addresses(state: &State, node: &str) -> Vec<IpAddr> {
         return addresses;
     };
     addresses.extend(index.vacant());
+    if state.machine_version() >= FALSE_ALARMS_VERSION {
+        addresses.extend(index.shared_by_local_services());
+    }
     if candidate.takeover {
         addresses.extend(index.lacking_successors());
     }

@@ -127,11 +127,15 @@ fn describe_assigned(AddressAssignment { ip, pool, skipped, .. }: &AddressAssign
 }
 
 /// Returns the reason and message of `AddressAnnounced` for one address.
-fn describe_announced(assignment: &AddressAssignment, is_local: bool) -> (&'static str, String) {
-    let AddressAssignment { ip, pool, nodes, probing, conflict, .. } = assignment;
+fn describe_announced(assignment: &AddressAssignment, service: &Service) -> (&'static str, String) {
+    let AddressAssignment { ip, pool, nodes, probing, conflict, services_without_endpoint, .. } = assignment;
+    let is_this_service = |path: &String| {
+        let Some(metadata) = &service.metadata else { return false };
+        path.split_once('/') == Some((&metadata.namespace, &metadata.name))
+    };
     match &nodes[..] {
         [] => {
-            let endpoint = if is_local { " and has a ready endpoint" } else { "" };
+            let endpoint = if entries::is_local(service) { " and has a ready endpoint" } else { "" };
             let needs = format!("it needs a node that is ready, is not drained, matches pool {pool}{endpoint}");
             (reason::NO_ELIGIBLE_NODE, format!("no node can announce {ip}: {needs}"))
         }
@@ -142,13 +146,18 @@ fn describe_announced(assignment: &AddressAssignment, is_local: bool) -> (&'stat
         [node, ..] if *probing => {
             (reason::ADDRESS_PROBING, format!("node {node} is checking that no other machine uses {ip}"))
         }
+        nodes if services_without_endpoint.iter().any(is_this_service) => {
+            let cause = format!("{ip} is shared, and announced for other Services by {}", nodes.join(", "));
+            let needs = "with externalTrafficPolicy Local, this Service needs a ready endpoint there too";
+            (reason::NO_ELIGIBLE_NODE, format!("{cause}: {needs}"))
+        }
         [node] => (reason::ANNOUNCED, format!("{ip} from node {node}")),
         nodes => (reason::ANNOUNCED, format!("{ip} from nodes {}", nodes.join(", "))),
     }
 }
 
 fn update_announced(service: &mut Service, now: &str) {
-    let describe = |assignment| describe_announced(assignment, entries::is_local(service));
+    let describe = |assignment| describe_announced(assignment, service);
     let (reasons, messages): (Vec<_>, Vec<_>) = service.assignments.iter().map(describe).unzip();
     let by_severity = [reason::NO_ELIGIBLE_NODE, reason::ADDRESS_CONFLICT, reason::ADDRESS_PROBING, reason::ANNOUNCED];
     let worst = by_severity.into_iter().find(|reason| reasons.contains(reason));

@@ -10,14 +10,14 @@ use fairlead_proto::model::pool::MAX_SUCCESSORS;
 use fairlead_proto::v1::AddressAssignment;
 
 /// Returns the successors for an assignment that has its new owner and its old successors. Nodes that can serve the
-/// holders come first.
+/// most holders come first.
 pub(super) fn choose(election: &Election<'_>, assignment: &AddressAssignment) -> Vec<String> {
     let index = election.state.balancers();
     let Some(owner) = assignment.nodes.first() else { return Vec::new() };
     let outside_subnet = index.announcer(owner).is_none_or(|node| !node.has_subnet(election.address));
     let address = election.address.to_string();
     let mut chosen: Vec<String> = Vec::new();
-    for unserved in [false, true] {
+    for unserved in 0..=election.max_unserved() {
         // A node that is drained or has only terminating endpoints would have to pass the address on at once.
         let wanted = Some(Fitness { outside_subnet, unserved, ..Fitness::default() });
         let is_eligible = |(name, node): &(&str, &Announcer)| {

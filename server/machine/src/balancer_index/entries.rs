@@ -39,10 +39,9 @@ pub(crate) struct Announcer {
 }
 
 impl Announcer {
-    /// Returns true if the node has reported that it cannot serve one of these Services.
-    pub(crate) fn fails_any(&self, services: &[String]) -> bool {
-        self.unserved.len() >= host::MAX_SERVICES
-            || services.iter().any(|service| self.unserved.binary_search(service).is_ok())
+    /// Returns true if the node has reported that it cannot serve a Service, given as `namespace/name`.
+    pub(crate) fn fails(&self, service: &String) -> bool {
+        self.unserved.len() >= host::MAX_SERVICES || self.unserved.binary_search(service).is_ok()
     }
 
     pub(crate) fn has_subnet(&self, address: IpAddr) -> bool {
@@ -86,6 +85,8 @@ pub(crate) enum Entry {
     Skipped(IpAddr, IpAddr),
     /// An address of a Service with `externalTrafficPolicy: Local`.
     Local(Key, IpAddr),
+    /// The same, if the Service may share it. Its owner and successors may have no endpoint of that Service.
+    SharedLocal(IpAddr),
     Waiting(Queue, Place),
     Shared(SharingGroup, IpAddr),
     WaitingToShare(SharingGroup, Key),
@@ -155,6 +156,9 @@ fn service_entries(key: &Key, service: &Service) -> BTreeSet<Entry> {
         let skipped = assignment.skipped.iter().filter_map(|skipped| skipped.ip.parse().ok());
         entries.extend(skipped.map(|skipped| Entry::Skipped(skipped, address)));
         entries.extend(is_local(service).then(|| Entry::Local(key.clone(), address)));
+        if is_local(service) && group.is_some() {
+            entries.insert(Entry::SharedLocal(address));
+        }
         entries.extend(group.clone().map(|group| Entry::Shared(group, address)));
     }
     for ipv6 in families(service).filter(|ipv6| assignment_of(service, *ipv6).is_none_or(is_blocked)) {

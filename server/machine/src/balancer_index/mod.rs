@@ -133,6 +133,14 @@ impl BalancerIndex {
         })
     }
 
+    /// Returns the addresses of the Local Services that may share them.
+    pub(crate) fn shared_by_local_services(&self) -> impl Iterator<Item = IpAddr> {
+        self.starting_at(Entry::SharedLocal(LOWEST_ADDRESS)).map_while(|entry| match entry {
+            Entry::SharedLocal(address) => Some(*address),
+            _ => None,
+        })
+    }
+
     /// Returns the used addresses in `range`, each once for each of its users.
     pub(crate) fn users_in(&self, range: AddressRange) -> impl Iterator<Item = (IpAddr, &User)> {
         self.starting_at(Entry::Used(range.first, User::Holder(lowest_key()))).map_while(move |entry| match entry {

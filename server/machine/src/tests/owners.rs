@@ -99,7 +99,7 @@ fn owner_needs_the_labels_and_an_interface_of_the_pool() {
 }
 
 #[test]
-fn local_policy_needs_a_ready_endpoint_of_every_sharing_service() {
+fn shared_address_goes_to_a_node_with_endpoints_of_the_most_services() {
     let mut world = cluster(|_| {});
     let local = |name: &str, number: i32| {
         load_balancer(name, &[(ALLOW_SHARED_IP, "k")], |spec| {
@@ -112,12 +112,51 @@ fn local_policy_needs_a_ready_endpoint_of_every_sharing_service() {
     world.create(local("a", 80));
     assert_eq!(nodes(&world, "a"), "n2");
     world.create(local("b", 81));
-    assert_eq!([nodes(&world, "a"), nodes(&world, "b")], ["", ""]);
+    assert_eq!([nodes(&world, "a"), nodes(&world, "b")], ["n2", "n2"]);
+    assert_eq!([announced(&world, "a").reason, announced(&world, "b").reason], ["Announced", "NoEligibleNode"]);
     world.create(pod_on("n3", "b3", "b", "10.1.3.2"));
     world.create(pod_on("n2", "b2", "b", "10.1.2.2"));
     assert_eq!([nodes(&world, "a"), nodes(&world, "b")], ["n3", "n3"]);
     world.report("a3", |report| report.ready = false);
     assert_eq!([nodes(&world, "a"), nodes(&world, "b")], ["n2", "n2"]);
+}
+
+#[test]
+fn shared_address_stays_when_a_service_loses_its_last_endpoint_and_follows_its_return() {
+    let mut world = cluster(|_| {});
+    world.create(pod_on("n3", "mail3", "mail", "10.1.3.1"));
+    world.create(load_balancer("web", &[(ALLOW_SHARED_IP, "k")], |_| {}));
+    world.create(load_balancer("mail", &[(ALLOW_SHARED_IP, "k")], |spec| {
+        spec.external_traffic_policy = "Local".into();
+        spec.ports = vec![port("", 25)];
+    }));
+    assert_eq!(nodes(&world, "web"), "n3");
+    world.report("mail3", |report| report.ready = false);
+    assert_eq!(nodes(&world, "web"), "n3");
+    assert_eq!([announced(&world, "web").status, announced(&world, "mail").status], ["True", "False"]);
+    world.create(pod_on("n2", "mail2", "mail", "10.1.2.1"));
+    assert_eq!([nodes(&world, "web"), announced(&world, "mail").status], ["n2", "True"]);
+}
+
+#[test]
+fn address_lists_each_former_owner_once_and_the_latest_first() {
+    let mut world = cluster(|_| {});
+    world.create(load_balancer("a", &[], |_| {}));
+    let mut history = Vec::new();
+    for _ in 0..3 {
+        let owner = nodes(&world, "a");
+        set_drained(&mut world, &owner, true);
+        set_drained(&mut world, &owner, false);
+        let service = world.get(Kind::Service, "a").unwrap();
+        let formers = service.as_service().unwrap().assignments[0].former_owners.iter();
+        history.push(formers.map(|former| former.node.as_str()).collect::<Vec<_>>().join(","));
+    }
+    assert_eq!(history, ["n1", "n2", "n1"]);
+    set_drained(&mut world, "n1", true);
+    set_drained(&mut world, "n2", true);
+    let service = world.get(Kind::Service, "a").unwrap();
+    let formers = &service.as_service().unwrap().assignments[0].former_owners;
+    assert_eq!(Vec::from_iter(formers.iter().map(|former| &former.node)), ["n2", "n1"]);
 }
 
 #[test]
