@@ -80,6 +80,7 @@ impl Startup {
 
         // The state that the tasks share. The view starts as the saved one, so the node works without a server.
         let shared = Arc::new(SharedView::new(loaded.view, ClusterFacts::from(&facts)));
+        shared.set_patience(&loaded.cluster);
         let (progress_tx, progress) = watch::channel(Progress::default());
         let status = config.standing.clone();
         status.set_dataplane(mode, progress.clone());

@@ -16,6 +16,7 @@ impl SyncClient {
         let cluster = Welcome { server: String::new(), ..welcome.clone() };
         if self.cluster != cluster {
             self.cluster = cluster;
+            self.shared.set_patience(&self.cluster);
             self.shared.set_cluster(cluster_facts(&self.greeting.servers, &self.cluster));
             // Only the settings have changed, so there are no deltas to save.
             self.saver.save(&self.cluster, Vec::new()).await;

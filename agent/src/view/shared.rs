@@ -5,12 +5,14 @@
 use crate::plan::NodeFacts;
 use crate::view::subscription::{Interest, Subscriber};
 use fairlead_proto::lock::MutexExt as _;
-use fairlead_proto::v1::{NodeDelta, Pod};
+use fairlead_proto::v1::{NodeDelta, Pod, Welcome};
 use fairlead_proto::view::{FoldError, NamespacedName, NodeView, ViewChanges};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 use tokio::sync::watch;
 
 /// A [`NodeView`] behind a lock, with change tracking for each of its subscribers.
@@ -18,6 +20,8 @@ pub struct SharedView {
     inner: Mutex<Inner>,
     /// Increases with every published change.
     pub(crate) version: watch::Sender<u64>,
+    /// See [`Self::patience`]. It is outside the lock, because timed loops read it.
+    patience_ms: AtomicU32,
 }
 
 #[derive(Default)]
@@ -59,7 +63,7 @@ impl SharedView {
     #[must_use]
     pub fn new(view: NodeView, cluster: ClusterFacts) -> Self {
         let inner = Inner { view, cluster, ..Inner::default() };
-        Self { inner: Mutex::new(inner), version: watch::Sender::new(0) }
+        Self { inner: Mutex::new(inner), version: watch::Sender::new(0), patience_ms: AtomicU32::new(0) }
     }
 
     /// Returns the revision and digest of the view. The digest is empty if there is no view.
@@ -105,6 +109,16 @@ impl SharedView {
             self.version.send_modify(|version| *version += 1);
             inner.subscribers.values_mut().for_each(Subscriber::record_cluster_change);
         }
+    }
+
+    /// Returns how much longer than by default a host or an endpoint may be silent before it counts as failed.
+    pub(crate) fn patience(&self) -> Duration {
+        Duration::from_millis(self.patience_ms.load(Ordering::Relaxed).into())
+    }
+
+    /// Takes the patience from the cluster's settings.
+    pub(crate) fn set_patience(&self, cluster: &Welcome) {
+        self.patience_ms.store(cluster.failover_patience_ms, Ordering::Relaxed);
     }
 
     /// Returns the facts that the current rules were compiled with, or `None` if they are unchanged since startup.

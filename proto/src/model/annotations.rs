@@ -5,6 +5,7 @@
 
 use crate::model::{Invalid, names, pool};
 use crate::v1::{Kind, ObjectMeta};
+use std::collections::BTreeMap;
 
 #[cfg(not(without_compat))]
 #[doc(hidden)]
@@ -22,6 +23,9 @@ pub const SLOW_START: &str = "fairlead.io/slow-start";
 pub const SCHEDULER: &str = "fairlead.io/scheduler";
 /// Service annotation: `false` stops nodes from ejecting endpoints to which their connections fail.
 pub const OUTLIER_EJECTION: &str = "fairlead.io/outlier-ejection";
+/// Service annotation: `false` stops the probes of the Service's paths, and keeps its endpoints out of the checks of
+/// their hosts.
+pub const PATH_PROBES: &str = "fairlead.io/path-probes";
 /// Service annotation: `true` makes nodes reset the TCP connections to an endpoint that is no longer ready or no longer
 /// part of the Service.
 pub const CLOSE_ON_UNREADY: &str = "fairlead.io/close-on-unready";
@@ -35,11 +39,19 @@ pub const ALLOW_SHARED_IP: &str = "fairlead.io/allow-shared-ip";
 /// Node annotation: `true` drains the node. Its endpoints are treated as terminating, so they keep existing connections
 /// and get no new ones while any other endpoint is ready.
 pub const DRAIN: &str = "fairlead.io/drain";
+/// Annotation of the namespace [`SETTINGS_NAMESPACE`]: a duration, such as `5s`, that is added to every wait before a
+/// silent host or endpoint counts as failed.
+pub const FAILOVER_PATIENCE: &str = "fairlead.io/failover-patience";
+/// The namespace whose annotations apply to the whole cluster. It cannot be deleted.
+pub const SETTINGS_NAMESPACE: &str = "kube-system";
 
 /// Maximum value of [`WEIGHT`].
 pub const MAX_WEIGHT: u32 = 1_000;
 /// Maximum value of [`SLOW_START`], in seconds.
 pub const MAX_SLOW_START_SECONDS: u32 = 3_600;
+/// Maximum value of [`FAILOVER_PATIENCE`], in seconds. With the interval of heartbeats, it is within the default grace
+/// period.
+const MAX_PATIENCE_SECONDS: u32 = 30;
 /// Maximum length of [`ALLOW_SHARED_IP`], in bytes.
 const MAX_SHARING_KEY_BYTES: usize = 253;
 
@@ -117,12 +129,28 @@ pub fn parse_weight(text: &str) -> Option<u32> {
 /// Parses the value of [`SLOW_START`] into seconds. Returns `None` if it is malformed or out of range.
 #[must_use]
 pub fn parse_slow_start(text: &str) -> Option<u32> {
+    parse_seconds(text).filter(|seconds| *seconds <= MAX_SLOW_START_SECONDS)
+}
+
+/// Parses the value of [`FAILOVER_PATIENCE`] into seconds. Returns `None` if it is malformed or out of range.
+#[must_use]
+pub fn parse_failover_patience(text: &str) -> Option<u32> {
+    parse_seconds(text).filter(|seconds| *seconds <= MAX_PATIENCE_SECONDS)
+}
+
+/// Returns whether a Service with these annotations may be probed.
+#[must_use]
+pub fn allows_probes(annotations: &BTreeMap<String, String>) -> bool {
+    annotations.get(PATH_PROBES).is_none_or(|value| value != "false")
+}
+
+fn parse_seconds(text: &str) -> Option<u32> {
     let (number, unit) = match (text.strip_suffix('s'), text.strip_suffix('m')) {
         (Some(number), _) => (number, 1),
         (_, Some(number)) => (number, 60),
         _ => return None,
     };
-    number.parse::<u32>().ok()?.checked_mul(unit).filter(|seconds| *seconds <= MAX_SLOW_START_SECONDS)
+    number.parse::<u32>().ok()?.checked_mul(unit)
 }
 
 /// Validates an object's `fairlead.io/` annotations.
@@ -137,8 +165,10 @@ pub fn validate(kind: Kind, metadata: &ObjectMeta, problems: &mut Vec<Invalid>) 
             LOAD_BALANCER_IPS,
             ADDRESS_POOL,
             ALLOW_SHARED_IP,
+            PATH_PROBES,
         ],
         Kind::Node => &[DRAIN],
+        Kind::Namespace => &[FAILOVER_PATIENCE],
         _ => &[],
     };
     for (key, value) in metadata.annotations.iter().filter(|(key, _)| key.starts_with(DOMAIN)) {
@@ -156,7 +186,7 @@ pub fn validate(kind: Kind, metadata: &ObjectMeta, problems: &mut Vec<Invalid>) 
                 let names: Vec<&str> = Scheduler::ALL.iter().map(|(_, name)| *name).collect();
                 format!("must be one of {}", names.join(", "))
             }
-            OUTLIER_EJECTION | CLOSE_ON_UNREADY if value != "true" && value != "false" => {
+            OUTLIER_EJECTION | CLOSE_ON_UNREADY | PATH_PROBES if value != "true" && value != "false" => {
                 "must be \"true\" or \"false\"".to_owned()
             }
             LOAD_BALANCER_IPS if pool::parse_load_balancer_ips(value).is_none() => {
@@ -165,6 +195,12 @@ pub fn validate(kind: Kind, metadata: &ObjectMeta, problems: &mut Vec<Invalid>) 
             ADDRESS_POOL if !names::is_dns1123_subdomain(value) => "must be the name of an AddressPool".to_owned(),
             ALLOW_SHARED_IP if value.is_empty() || value.len() > MAX_SHARING_KEY_BYTES => {
                 format!("must be a sharing key of 1 to {MAX_SHARING_KEY_BYTES} bytes")
+            }
+            FAILOVER_PATIENCE if metadata.name != SETTINGS_NAMESPACE => {
+                format!("applies to the whole cluster; set it on the namespace {SETTINGS_NAMESPACE}")
+            }
+            FAILOVER_PATIENCE if parse_failover_patience(value).is_none() => {
+                format!("must be a whole number of seconds such as 5s, at most {MAX_PATIENCE_SECONDS}s")
             }
             DRAIN if value != "true" => "must be \"true\"; remove the annotation to stop draining".to_owned(),
             _ => continue,
@@ -182,6 +218,26 @@ mod tests {
         let mut problems = Vec::new();
         validate(kind, &ObjectMeta { annotations, ..ObjectMeta::default() }, &mut problems);
         problems.iter().map(|problem| format!("{}: {}", problem.field, problem.message)).collect()
+    }
+
+    #[test]
+    fn patience_is_a_short_duration_on_the_settings_namespace() {
+        let count_problems = |name: &str, value: &str| {
+            let annotations = [(FAILOVER_PATIENCE.to_owned(), value.to_owned())].into();
+            let mut problems = Vec::new();
+            validate(
+                Kind::Namespace,
+                &ObjectMeta { name: name.into(), annotations, ..Default::default() },
+                &mut problems,
+            );
+            problems.len()
+        };
+        assert_eq!(["0s", "5s", "30s"].map(|value| count_problems(SETTINGS_NAMESPACE, value)), [0; 3]);
+        assert_eq!(
+            ["", "5", "31s", "1m", "-1s", "0.5s"].map(|value| count_problems(SETTINGS_NAMESPACE, value)),
+            [1; 6]
+        );
+        assert_eq!(count_problems("default", "5s"), 1);
     }
 
     #[test]

@@ -10,7 +10,8 @@ use crate::ranges::Cidrs;
 use crate::{access, slices};
 use fairlead_proto::internal::v1::{InitCluster, command};
 use fairlead_proto::model::annotations::{
-    ADDRESS_POOL, ALLOW_SHARED_IP, CLOSE_ON_UNREADY, LOAD_BALANCER_IPS, OUTLIER_EJECTION,
+    ADDRESS_POOL, ALLOW_SHARED_IP, CLOSE_ON_UNREADY, FAILOVER_PATIENCE, LOAD_BALANCER_IPS, OUTLIER_EJECTION,
+    PATH_PROBES,
 };
 use fairlead_proto::v1::{Endpoints, HostReport, Kind, Object, ObjectKey, Service};
 
@@ -69,6 +70,10 @@ pub fn required_version(command: &command::Kind) -> u32 {
         return version;
     }
     match command {
+        // An older binary would reject the annotations as unknown.
+        command::Kind::Put(put) if put.object.as_deref().is_some_and(has_false_alarm_annotation) => {
+            FALSE_ALARMS_VERSION
+        }
         command::Kind::ConfigurePodNetwork(_) | command::Kind::ReleasePodRanges(_) => POD_NETWORK_VERSION,
         command::Kind::ReportHost(host) if host.report.as_ref().is_some_and(|report| report.pod_network.is_some()) => {
             POD_NETWORK_VERSION
@@ -163,6 +168,15 @@ pub fn withhold_newer_fields(report: &mut HostReport, version: u32) -> bool {
         support.unserved_services.clear();
     }
     is_withheld || had_pod_network
+}
+
+fn has_false_alarm_annotation(object: &Object) -> bool {
+    let name = match object.object_kind() {
+        Kind::Service => PATH_PROBES,
+        Kind::Namespace => FAILOVER_PATIENCE,
+        _ => return false,
+    };
+    object.metadata().annotations.contains_key(name)
 }
 
 fn has_close_annotation(object: &Object) -> bool {

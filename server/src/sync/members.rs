@@ -1,19 +1,25 @@
-//! Tells the node streams when the members' gRPC addresses change.
+//! Tells the node streams when their `Welcome` is outdated: the members' gRPC addresses or the failover patience have
+//! changed.
 //!
-//! A membership change need not advance the revision, so the streams would not notice it through their deltas.
+//! Neither is part of a view, so the streams would not notice it through their deltas.
 
 use crate::raft::Consensus;
+use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Notifies `changed` whenever the members' addresses change, until cancelled.
+/// Notifies `changed` whenever the members' addresses or the patience change, until cancelled.
 pub(crate) async fn notify_changes(consensus: Consensus, changed: watch::Sender<()>, cancel: CancellationToken) {
-    let (mut snapshots, mut known) = (consensus.subscribe(), Vec::<String>::new());
+    let mut snapshots = consensus.subscribe();
+    let mut known_addresses = Vec::<String>::new();
+    let mut known_patience = Duration::ZERO;
     loop {
         let snapshot = snapshots.borrow_and_update().clone();
         let addresses = || snapshot.state.members().map(|member| &member.grpc_address);
-        if !addresses().eq(&known) {
-            known = addresses().cloned().collect();
+        let patience = snapshot.state.failover_patience();
+        if !addresses().eq(&known_addresses) || patience != known_patience {
+            known_addresses = addresses().cloned().collect();
+            known_patience = patience;
             changed.send_replace(());
         }
         drop(snapshot);

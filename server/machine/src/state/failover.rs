@@ -4,9 +4,10 @@ use super::{State, scan};
 use crate::balancer_index::BalancerIndex;
 use crate::derive;
 use fairlead_proto::internal::v1::NodeOutage;
-use fairlead_proto::model::{Key, host};
+use fairlead_proto::model::{Key, annotations, host};
 use fairlead_proto::v1::{AddressPool, FailoverSupport, Kind, Node, Pod};
 use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
 
 /// Maximum number of pods that [`State::tcp_endpoints_on_node`] examines.
 const MAX_EXAMINED_PODS: usize = 1_024;
@@ -16,6 +17,16 @@ impl State {
     #[must_use]
     pub fn failover_support(&self, node: &str) -> Option<FailoverSupport> {
         host::stored_report(self.node(node)?).failover
+    }
+
+    /// Returns how much longer than by default a host may be silent before anything is done about it.
+    #[must_use]
+    pub fn failover_patience(&self) -> Duration {
+        let namespace = self.get(&Key::new(Kind::Namespace, "", annotations::SETTINGS_NAMESPACE));
+        let value =
+            namespace.as_ref().and_then(|object| object.metadata().annotations.get(annotations::FAILOVER_PATIENCE));
+        let seconds = value.and_then(|value| annotations::parse_failover_patience(value)).unwrap_or(0);
+        Duration::from_secs(seconds.into())
     }
 
     /// Returns true if the node answers ARP or NDP for at least one address.
@@ -42,8 +53,8 @@ impl State {
         self.balancers.pool_at(address)
     }
 
-    /// Returns up to `limit` distinct TCP endpoints of a node's pods that are in service, from as many pods as
-    /// possible.
+    /// Returns up to `limit` distinct TCP endpoints of a node's pods that are in service and may be probed, from as
+    /// many pods as possible.
     #[must_use]
     pub fn tcp_endpoints_on_node(&self, node: &str, limit: usize) -> Vec<SocketAddr> {
         let (mut chosen, mut spare) = (Vec::new(), Vec::new());
@@ -70,6 +81,9 @@ impl State {
         for name in self.services_selecting(pod) {
             let service = self.get(&Key::new(Kind::Service, namespace, name));
             let Some(service) = service.as_ref().and_then(|object| object.as_service()) else { continue };
+            if service.metadata.as_ref().is_some_and(|metadata| !annotations::allows_probes(&metadata.annotations)) {
+                continue;
+            }
             for endpoint in derive::endpoints(service, pod, node, self.rules()) {
                 let in_service = endpoint.ready || endpoint.serving;
                 let Some(address) = endpoint.address.parse::<IpAddr>().ok().filter(|_| in_service) else { continue };

@@ -58,6 +58,8 @@ struct RunningCheck {
 #[derive(Debug)]
 pub(super) struct Detector {
     keep_endpoints: Duration,
+    /// How much longer than by default a host or an owner may be silent. The next [`Self::observe`] applies it.
+    pub(super) patience: Duration,
     elected_at: Instant,
     now: Instant,
     contact: Contact,
@@ -72,8 +74,16 @@ pub(super) struct Detector {
 impl Detector {
     /// Creates the detector of a new leader, which gives every node a full grace period.
     pub(super) fn new(now: Instant, keep_endpoints: Duration) -> Self {
-        let (nodes, running, expiring) = (BTreeMap::new(), BTreeMap::new(), BTreeMap::new());
-        Self { keep_endpoints, elected_at: now, now, contact: Contact::default(), nodes, running, expiring }
+        Self {
+            keep_endpoints,
+            patience: Duration::ZERO,
+            elected_at: now,
+            now,
+            contact: Contact::default(),
+            nodes: BTreeMap::new(),
+            running: BTreeMap::new(),
+            expiring: BTreeMap::new(),
+        }
     }
 
     /// Advances the time and replaces the facts about all nodes. Call it before the other inputs of the same moment,
@@ -94,6 +104,7 @@ impl Detector {
             if mutant::is_on(Mutant::NoFreshGrace) && now == self.elected_at {
                 record.heard = now.checked_sub(2 * grace_period(&facts.lease)).unwrap_or(now);
             }
+            record.patience = self.patience;
             record.update(facts, now);
             self.nodes.insert(name, record);
         }

@@ -113,6 +113,8 @@ pub(super) struct Finding {
 #[derive(Debug)]
 pub(super) struct Record {
     pub(super) facts: NodeFacts,
+    /// How much longer than by default it may be silent before an early expiry.
+    pub(super) patience: Duration,
     /// The time from which its silence is counted.
     pub(super) heard: Instant,
     owner_since: Option<Instant>,
@@ -123,6 +125,8 @@ pub(super) struct Record {
     refuted_at: Option<Instant>,
     /// The start of the latest check that found the host unreachable or the owner silent.
     confirmed_at: Option<Instant>,
+    /// The start of the first check that found the host unreachable, since its last sign of life.
+    unreachable_since: Option<Instant>,
     /// The start of the latest check in which it did not answer as an observer.
     pub(super) absent_at: Option<Instant>,
     pub(super) finding: Option<Finding>,
@@ -149,6 +153,7 @@ impl Record {
     pub(super) fn new(facts: NodeFacts, now: Instant) -> Self {
         Self {
             facts,
+            patience: Duration::ZERO,
             heard: now,
             owner_since: None,
             announcer_since: None,
@@ -156,6 +161,7 @@ impl Record {
             suspicion: None,
             refuted_at: None,
             confirmed_at: None,
+            unreachable_since: None,
             absent_at: None,
             finding: None,
             is_expired_early: false,
@@ -190,6 +196,7 @@ impl Record {
             self.refuted_at = Some(at);
         }
         self.confirmed_at.take_if(|confirmed_at| *confirmed_at < at);
+        self.unreachable_since.take_if(|since| *since < at);
         self.absent_at.take_if(|absent_at| *absent_at < at);
         self.finding.take_if(|finding| finding.check_started < at);
         self.failed_checks.take_if(|(_, since)| *since < at);
@@ -240,6 +247,14 @@ impl Record {
         if matches!(cause, Some(Cause::HostUnreachable | Cause::OwnerSilent)) {
             self.confirmed_at = Some(started);
         }
+        if matches!(cause, Some(Cause::HostUnreachable | Cause::OwnerUnreachable)) {
+            let since = *self.unreachable_since.get_or_insert(started);
+            // The suspicion stands, so a later check decides.
+            if started < since + self.patience {
+                self.finding = None;
+                return;
+            }
+        }
         let (witnesses, valid_until) = (result.witnesses, now + FINDING_LIFETIME);
         self.finding = cause.map(|cause| Finding { cause, verdict, witnesses, check_started: started, valid_until });
     }
@@ -266,7 +281,10 @@ impl Record {
     }
 
     fn refute(&mut self, now: Instant) {
-        (self.suspicion, self.confirmed_at, self.refuted_at) = (None, None, Some(now));
+        self.suspicion = None;
+        self.confirmed_at = None;
+        self.unreachable_since = None;
+        self.refuted_at = Some(now);
     }
 
     /// Returns the next step for this node, before the mass failure guard and the limits on concurrency. `contact` is
@@ -280,7 +298,7 @@ impl Record {
         }
         let is_overdue = self.is_overdue(now);
         let is_silent_owner = self.facts.outage().is_none()
-            && self.owner_since.is_some_and(|since| now > since.max(self.heard) + OWNER_SILENCE);
+            && self.owner_since.is_some_and(|since| now > since.max(self.heard) + OWNER_SILENCE + self.patience);
         // These come first, so that repeated suspicions cannot keep a silent node in service.
         if now >= self.silence_check_at && (is_overdue || is_silent_owner) {
             return Some(Step::Check(if is_overdue { Purpose::Endpoints } else { Purpose::Owner }));

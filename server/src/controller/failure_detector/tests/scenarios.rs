@@ -30,6 +30,21 @@ fn dead_host_is_expired_within_a_second_and_lost_after_its_grace_period() {
 }
 
 #[test]
+fn patience_lets_a_host_pause_and_delays_the_expiry_of_a_dead_one() {
+    let mut cluster = Simulation::new(3, 1);
+    cluster.detector.patience = seconds(5.0);
+    for _ in 0..3 {
+        cluster.hosts[1].is_up = false;
+        cluster.run(seconds(4.5));
+        cluster.hosts[1].is_up = true;
+        cluster.run(seconds(12.0));
+    }
+    assert_eq!(causes(&cluster), []);
+    cluster.hosts[1].is_up = false;
+    assert_about(cluster.run_until(1, HostUnreachable), seconds(5.5));
+}
+
+#[test]
 fn observer_on_a_dead_server_does_not_delay_the_verdict() {
     for count in [3, 4] {
         let mut cluster = Simulation::new(count, 1);
