@@ -23,6 +23,9 @@ pub const MAX_WINDOW: Duration = Duration::from_secs(3);
 const MIN_WINDOW: Duration = Duration::from_millis(100);
 /// Rounds of probes in a window. TCP would repeat a lost SYN only after a second.
 const ROUNDS: u32 = 5;
+/// The rounds, counted from 1, that send SYNs if any sign of life will do. An echo reply usually ends the check before
+/// the first, and a host that has merely paused does not wake to so many SYNs that its firewall blocks their sender.
+const SPARING_ROUNDS: [u32; 2] = [2, 4];
 /// A round, or the end of the window, that is later than this shows that the process was stalled.
 const MAX_LATENESS: Duration = Duration::from_millis(100);
 
@@ -83,7 +86,9 @@ pub async fn connect_to_endpoints(endpoints: &[SocketAddr], window: Duration, un
                     answer.conclusive = sent_every_round && schedule.is_on_time();
                     break;
                 }
-                sent_every_round &= start_round(endpoints, &mut attempts, &mut answer).await;
+                if until_accepted || SPARING_ROUNDS.contains(&schedule.round) {
+                    sent_every_round &= start_round(endpoints, &mut attempts, &mut answer).await;
+                }
             }
         }
     }

@@ -3,8 +3,11 @@
 //! A single server is its own quorum, so it stays the leader when it is cut off. Only something that came from another
 //! host shows that a node's silence is the node's.
 
-use super::record::{IN_SERVICE_CHECK_INTERVAL, NodeFacts};
-use std::time::Instant;
+use super::record::NodeFacts;
+use std::time::{Duration, Instant};
+
+/// How long an answer counts as recent, unless the next one is known to come later.
+const RECENT: Duration = Duration::from_secs(10);
 
 /// When the leader last heard from other hosts.
 #[derive(Debug, Default)]
@@ -12,6 +15,8 @@ pub(super) struct Contact {
     heartbeat: Option<Instant>,
     /// The latest answer to the leader's own requests: from another member, or during a check.
     answer: Option<Instant>,
+    /// When the next answer of a host whose agent is stopped will be overdue.
+    awaited_until: Option<Instant>,
 }
 
 impl Contact {
@@ -27,6 +32,13 @@ impl Contact {
         self.answer = self.answer.max((!from.shares_host).then_some(started));
     }
 
+    /// Records that a node's host has answered, and is asked again only at such intervals that it has until `until`.
+    pub(super) fn await_next_answer(&mut self, from: &NodeFacts, until: Instant) {
+        if !from.shares_host {
+            self.awaited_until = Some(until);
+        }
+    }
+
     /// Returns the latest time at which anything came from another host.
     pub(super) fn latest(&self) -> Option<Instant> {
         self.heartbeat.max(self.answer)
@@ -34,6 +46,7 @@ impl Contact {
 
     /// Returns whether answers are arriving as often as they do from a host whose agent is stopped.
     pub(super) fn has_recent_answer(&self, now: Instant) -> bool {
-        self.answer.is_some_and(|answer| now < answer + 2 * IN_SERVICE_CHECK_INTERVAL)
+        let is_awaited = self.awaited_until.is_some_and(|until| now < until);
+        is_awaited || self.answer.is_some_and(|answer| now < answer + RECENT)
     }
 }

@@ -145,6 +145,9 @@ impl Detector {
         if matches!(result.verdict, Verdict::AgentAnswered | Verdict::InService | Verdict::HostResponded) {
             self.contact.record_answer(&record.facts, started);
         }
+        if result.verdict == Verdict::InService {
+            self.contact.await_next_answer(&record.facts, started + 2 * record.in_service_interval());
+        }
         let was_confirmed = record.is_confirmed();
         record.apply(running.check.purpose, started, result, self.now);
         // The limit is for false suspicions. One node may be the only one that can report a whole rack.

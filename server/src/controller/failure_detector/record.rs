@@ -14,8 +14,9 @@ use std::time::{Duration, Instant};
 pub(super) const MIN_CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// Interval between checks of an unreachable host whose expiry the mass failure guard holds back.
 const UNREACHABLE_CHECK_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between checks of endpoints that stay in service without an agent.
-pub(super) const IN_SERVICE_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// Interval between checks of endpoints that stay in service without an agent, unless the grace period is shorter. Each
+/// sends them a SYN from several hosts, and firewalls such as ufw block a host after six in 30 s.
+const IN_SERVICE_CHECK_INTERVAL: Duration = Duration::from_secs(30);
 /// Number of checks in a row that must find no endpoint in service, unless the first finds the host unreachable.
 pub(super) const MAX_FAILED_CHECKS: u32 = 3;
 /// How long after the grace period inconclusive checks are repeated before the agent counts as silent.
@@ -241,7 +242,7 @@ impl Record {
         };
         if purpose != Purpose::Suspicion {
             // The pause leaves room for the check of a suspicion.
-            let pause = if verdict == Verdict::InService { IN_SERVICE_CHECK_INTERVAL } else { MIN_CHECK_INTERVAL };
+            let pause = if verdict == Verdict::InService { self.in_service_interval() } else { MIN_CHECK_INTERVAL };
             self.silence_check_at = now + pause;
         }
         if matches!(cause, Some(Cause::HostUnreachable | Cause::OwnerSilent)) {
@@ -362,6 +363,10 @@ impl Record {
 
     fn grace_end(&self) -> Instant {
         self.heard + grace_period(&self.facts.lease)
+    }
+
+    pub(super) fn in_service_interval(&self) -> Duration {
+        IN_SERVICE_CHECK_INTERVAL.min(grace_period(&self.facts.lease))
     }
 
     fn reconnect_time(&self) -> Duration {

@@ -61,13 +61,15 @@ fn stopped_agent_keeps_its_endpoints_for_a_bounded_time() {
         assert_about(cluster.run_until(1, AgentSilent), GRACE);
         assert_about(cluster.run_until(1, Lost), KEEP - seconds(1.0));
         assert_eq!(causes(&cluster), [Cause::AgentSilent, Cause::KeepTimeOver]);
-        assert!(cluster.checks_started <= 13);
+        assert!(cluster.checks_started <= 3);
     }
 }
 
 #[test]
 fn kept_endpoints_survive_one_failed_check_but_not_their_end() {
     let mut cluster = Simulation::new(3, 1);
+    cluster.keep = 10 * KEEP;
+    cluster.elect();
     cluster.hosts[1].agent_runs = false;
     cluster.run_until(1, AgentSilent);
     let checks = cluster.checks_started;
@@ -79,7 +81,7 @@ fn kept_endpoints_survive_one_failed_check_but_not_their_end() {
     cluster.run(seconds(10.0));
     assert_eq!(cluster.outage(1), Some(AgentSilent));
     cluster.hosts[1].endpoints_accept = false;
-    assert!(cluster.run_until(1, Lost) < seconds(8.0));
+    assert!(cluster.run_until(1, Lost) < seconds(33.0));
 }
 
 #[test]
