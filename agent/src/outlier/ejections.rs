@@ -3,6 +3,7 @@
 //! When an endpoint starts or stops failing, detection marks its Services as outdated. The reconciler then calls
 //! `take_outdated`, `plan` and `apply`, and `mark_programmed` once the kernel has the new rules.
 
+use crate::outlier::client_failures::ClientFailures;
 use crate::outlier::state::{Change, State};
 use crate::plan::NodeFacts;
 use crate::plan::ejection::eject;
@@ -37,6 +38,7 @@ struct Shared {
     programmed: Notify,
     /// [`State::failing_locally`] as of the rules in the kernel.
     failing_locally: watch::Sender<BTreeSet<NamespacedName>>,
+    client_failures: watch::Sender<ClientFailures>,
 }
 
 impl Ejections {
@@ -51,6 +53,11 @@ impl Ejections {
     /// endpoint on this node is failing.
     pub(crate) fn failing_locally(&self) -> watch::Receiver<BTreeSet<NamespacedName>> {
         self.0.failing_locally.subscribe()
+    }
+
+    /// Follows the Services whose clients fail on this node.
+    pub(crate) fn client_failures(&self) -> watch::Receiver<ClientFailures> {
+        self.0.client_failures.subscribe()
     }
 
     /// Waits until [`Self::take_outdated`] may have something to return. Cancel safe.

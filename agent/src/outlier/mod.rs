@@ -15,6 +15,7 @@
 
 mod active;
 mod attempts;
+mod client_failures;
 mod confirmation;
 mod detector;
 mod ejections;
@@ -31,6 +32,7 @@ mod simulation;
 mod state;
 mod task;
 
+pub(crate) use client_failures::ClientFailures;
 pub use ejections::Ejections;
 
 use crate::kernel::KernelError;
