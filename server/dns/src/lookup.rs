@@ -50,6 +50,7 @@ pub(crate) enum Found<'a> {
     /// A and AAAA records.
     Addresses(Vec<IpAddr>),
     Srv(SrvSet<'a>),
+    /// The names of an address, best first. The answer has only the first that DNS can express.
     Ptr(Vec<Host<'a>>),
     Soa,
     Ns,
@@ -62,6 +63,25 @@ pub(crate) struct Host<'a> {
     /// `name.namespace`.
     pub service: &'a str,
     pub endpoint: Option<&'a Endpoint>,
+}
+
+/// What a [`Host`] is named after, from the best reverse name to the worst.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum NameKind {
+    Service,
+    /// Somebody chose this name for the endpoint.
+    Hostname,
+    Address,
+}
+
+impl Host<'_> {
+    fn name_kind(&self) -> NameKind {
+        match self.endpoint {
+            None => NameKind::Service,
+            Some(endpoint) if endpoint.hostname.is_empty() => NameKind::Address,
+            Some(_) => NameKind::Hostname,
+        }
+    }
 }
 
 /// SRV records, and the addresses of their targets.
@@ -211,6 +231,8 @@ impl<'a> Lookup<'a, '_> {
                 hosts.push(Host { service: name, endpoint: None });
             }
         }
+        // The sort is stable, so hosts of the same kind stay in the order of their Services' names.
+        hosts.sort_by_key(Host::name_kind);
         let range = self.data.service_range(address);
         let found = match (hosts.is_empty(), range) {
             (true, None) => Found::Outside,

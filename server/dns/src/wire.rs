@@ -139,7 +139,8 @@ impl Writer<'_> {
             Found::Srv(records) => self.srv(records),
             Found::Ptr(hosts) => {
                 let names = EncodedNames::new(self.data, hosts.iter().copied());
-                for index in self.select(names.valid(), |index| names.get(index).len()) {
+                // Of several records, glibc would use the first and musl the last, and caches may reorder them.
+                if let Some(index) = names.valid().next() {
                     self.answer(RecordType::PTR, |bytes| bytes.extend_from_slice(names.get(index)));
                 }
             }

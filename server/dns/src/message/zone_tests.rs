@@ -208,19 +208,31 @@ fn reverse_lookups() {
 #[test]
 fn reverse_lookups_of_headless_endpoints() {
     use RecordType::{A, PTR};
-    let both = [
-        "NOERROR",
-        "3.1.244.10.in-addr.arpa. PTR 10-244-1-3.plain.shop.svc.$",
-        "3.1.244.10.in-addr.arpa. PTR db-0.db.shop.svc.$",
-    ];
-    let mut state = fixtures::state();
-    let plain = fixtures::service("plain", &[], &[], vec![fixtures::endpoint("10.244.1.3", "", &[])]);
-    state.apply(&fairlead_proto::v1::ZoneUpdate { services: vec![plain], ..Default::default() });
-    assert_eq!(render(&answer(&state, &query("3.1.244.10.in-addr.arpa.", PTR))), both.join("\n"));
     check("4.1.244.10.in-addr.arpa.", PTR, &["NOERROR", "4.1.244.10.in-addr.arpa. PTR 10-244-1-4.db.shop.svc.$"]);
     check("4.1.244.10.in-addr.arpa.", A, &["NOERROR", &SOA.replace("~$", "~4.1.244.10.in-addr.arpa.")]);
     let name = Name::from("fd00:244::3".parse::<std::net::IpAddr>().unwrap()).to_ascii();
     check(&name, PTR, &["NOERROR", &format!("{name} PTR db-0.db.shop.svc.$")]);
+}
+
+#[test]
+fn an_address_has_one_reverse_name() {
+    let mut state = fixtures::state();
+    for (service, hostname, expected) in [
+        ("queue", "", "10-244-9-9.queue"),
+        ("stats", "", "10-244-9-9.queue"),
+        ("rabbit", "node-1", "node-1.rabbit"),
+        ("exporter", "", "node-1.rabbit"),
+        ("zookeeper", "a", "node-1.rabbit"),
+    ] {
+        let added = fixtures::service(service, &[], &[], vec![fixtures::endpoint("10.244.9.9", hostname, &[])]);
+        state.apply(&fairlead_proto::v1::ZoneUpdate { services: vec![added], ..Default::default() });
+        for turn in 0..5 {
+            let mut asked = query("9.9.244.10.in-addr.arpa.", RecordType::PTR);
+            asked.turn = turn;
+            let expected = format!("NOERROR\n9.9.244.10.in-addr.arpa. PTR {expected}.shop.svc.$");
+            assert_eq!(render(&answer(&state, &asked)), expected);
+        }
+    }
 }
 
 #[test]

@@ -7,6 +7,7 @@
 
 mod outside;
 mod reports;
+mod site_names;
 
 pub(crate) use outside::Forward;
 
@@ -55,6 +56,7 @@ pub(crate) struct Responder {
     max_stale: Duration,
     metrics: ReplyMetrics,
     last_search: reports::LastSearch,
+    site_names: site_names::SiteNames,
 }
 
 impl Responder {
@@ -78,6 +80,7 @@ impl Responder {
             max_stale: config.max_stale,
             metrics: ReplyMetrics::new(),
             last_search: reports::LastSearch::default(),
+            site_names: site_names::SiteNames::default(),
         }
     }
 

@@ -120,7 +120,12 @@ impl Responder {
 
     async fn prefer_upstream(&self, question: &Question, options: ReplyOptions) -> Option<Ready> {
         let resolved = timeout(OVERRULE_TIME, self.ask_upstreams(question, question.query.name.clone())).await;
-        let resolved = resolved.ok()?.ok().filter(|resolved| !resolved.answer.answers.is_empty())?;
+        let response = resolved.ok().and_then(Result::ok);
+        let mut verdict = response.filter(|resolved| resolved.answer.code != ResponseCode::ServFail);
+        if question.query.kind == RecordType::PTR {
+            verdict = self.site_names.update(&question.query.name, verdict);
+        }
+        let resolved = verdict.filter(|resolved| !resolved.answer.answers.is_empty())?;
         let options = ReplyOptions { authentic_data: resolved.authentic_data, extended_error: None, ..options };
         (resolved.answer.code == ResponseCode::NoError)
             .then(|| (resolved.answer.code, question.reply(&resolved.answer, options)))
