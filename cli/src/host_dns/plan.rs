@@ -362,7 +362,10 @@ impl Plan {
         // Without its link, nothing would say that a name server needs TLS.
         let fallback = files.recorded_fallback().unwrap_or_else(|| files.original_servers());
         let fallback = if host.uses_tls { Vec::new() } else { fallback };
-        let text = render::drop_in(settings, &files.original_resolved_conf().domains, &fallback, host.uses_tls);
+        let mut text = render::drop_in(settings, &files.original_resolved_conf().domains, &fallback, host.uses_tls);
+        if !files.sets_resolved_cache() {
+            text.push_str(render::NO_NEGATIVE_CACHE);
+        }
         let steps_before = self.steps.len();
         self.set_file(DROP_IN, files.resolved_config(DROP_IN), Some(text.as_bytes()));
         self.set_file(ROLE_DROP_IN, files.resolved_config(ROLE_DROP_IN), None);

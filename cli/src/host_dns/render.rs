@@ -90,6 +90,12 @@ pub fn with_name_servers(original: &[u8], servers: &[Server]) -> String {
     others.chain(servers.iter().map(|server| format!("nameserver {server}"))).map(|line| line + "\n").collect()
 }
 
+/// Ends the drop-in, unless the host has a `Cache=` of its own.
+pub const NO_NEGATIVE_CACHE: &str = "\
+# systemd-resolved would keep a SERVFAIL for 10 s or more. Fairlead caches failures and denials itself.
+Cache=no-negative
+";
+
 /// Renders the drop-in, which replaces the global name servers and puts the cluster's search domains first.
 pub fn drop_in(settings: &Settings, host_domains: &[String], fallback: &[Server], uses_tls: bool) -> String {
     let mut lines = vec![

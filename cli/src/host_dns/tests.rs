@@ -316,11 +316,21 @@ fn drop_in_replaces_global_servers_and_keeps_domains() {
     let before = root.picture();
     root.install(NODE);
     let domains = "Domains=default.svc.cluster.local svc.cluster.local cluster.local corp.example ~.";
-    assert_eq!(root.settings(DROP_IN), ["[Resolve]", "DNS=", format!("DNS={NODE}").as_str(), "Domains=", domains]);
+    assert_eq!(
+        root.settings(DROP_IN),
+        ["[Resolve]", "DNS=", format!("DNS={NODE}").as_str(), "Domains=", domains, "Cache=no-negative"]
+    );
     assert_eq!(root.upstreams(), "192.0.2.1 192.0.2.2 192.0.2.3");
     assert_eq!(root.install(NODE).steps, []);
     root.uninstall();
     assert_eq!(root.picture(), before);
+}
+
+#[test]
+fn drop_in_keeps_the_hosts_cache_setting() {
+    let root = Root::with_resolved(&[("etc/systemd/resolved.conf", "[Resolve]\nDNS=192.0.2.1\nCache=no\n")]);
+    root.install(NODE);
+    assert!(!root.text(DROP_IN).contains("Cache="));
 }
 
 #[test]

@@ -208,6 +208,13 @@ impl HostFiles {
         ResolvedConf::parse(others.map(|(_, bytes)| bytes.as_slice()))
     }
 
+    /// Returns whether the host's own configuration of systemd-resolved sets `Cache=`.
+    #[must_use]
+    pub fn sets_resolved_cache(&self) -> bool {
+        let others = self.resolved_configs.iter().filter(|(path, _)| !is_own_drop_in(path));
+        others.flat_map(|(_, bytes)| resolved_conf::assignments(bytes)).any(|(key, _)| key == "Cache")
+    }
+
     /// Returns the content of the systemd-resolved configuration file at `path`, which is relative to the root.
     #[must_use]
     pub fn resolved_config(&self, path: &str) -> Option<&[u8]> {

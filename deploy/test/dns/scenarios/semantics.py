@@ -6,10 +6,11 @@ import select
 import signal
 import socket
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from deploy.harness.resolver_files import etc_of
-from deploy.harness.system import run
+from deploy.harness.system import poll, run
 from deploy.test.dns.lab import (
     NODE_LOCAL,
     OWN_DOMAIN,
@@ -22,7 +23,7 @@ from deploy.test.dns.lab import (
 )
 from deploy.test.dns.queries import NOERROR, address_query, dig, summarize
 from deploy.test.dns.scenarios.resolved import start_resolved, use_resolved
-from deploy.test.dns.scripted import TLS_NAME, Reply, trust_certificate, zone
+from deploy.test.dns.scripted import SERVFAIL, TLS_NAME, Reply, trust_certificate, zone
 
 ADDRESS = "192.0.2.1"
 ANY = zone({"example.com": ADDRESS})
@@ -118,9 +119,11 @@ def address_order(lab):
 @scenario("reverse-names", "the host's own reverse name, the names above a ClusterIP, and the AA flag")
 def reverse_names(lab):
     own = f"n1.{OWN_DOMAIN}"
-    start_with(lab, lab.add_scripted(zone({"example.com": ADDRESS, "11.0.0.10.in-addr.arpa": own})))
-    lab.create_service("peers", clusterIP="None")
-    lab.create_endpoints("peers", [lab.n1.ip[4], "10.9.8.7"])
+    upstream = lab.add_scripted(zone({"example.com": ADDRESS, "11.0.0.10.in-addr.arpa": own}))
+    start_with(lab, upstream)
+    for service in ("peers", "statistics"):
+        lab.create_service(service, clusterIP="None")
+        lab.create_endpoints(service, [lab.n1.ip[4], "10.9.8.7"])
     lab.create_service("database", type="ExternalName", externalName="db.example.com")
     labels = [*reversed(lab.cluster_ip.split(".")), "in-addr", "arpa"]
     for address in (NODE_LOCAL, lab.servers[0].address):
@@ -136,6 +139,44 @@ def reverse_names(lab):
         lab.expect(f"{address} is authoritative for its CNAME", alias)
         namespace = dig(lab.n1, address, "default.svc.cluster.local").differs(status="NOERROR")
         lab.expect(f"{address} does not deny a namespace", namespace)
+
+    # A query with the CD flag has a cache entry of its own, so it reaches the upstream.
+    upstream.script = lambda name: Reply(code=SERVFAIL)
+    for address in (NODE_LOCAL, lab.servers[0].address):
+        kept = dig(lab.n1, address, "-x", lab.n1.ip[4], "+cdflag").differs(data=[f"{own}."], ttls=[0])
+        lab.expect(f"{address} keeps the host's name while the upstream fails", kept)
+
+
+@scenario("recovery-resolved", "the same through systemd-resolved", through_resolved=True)
+@scenario("recovery", "no cache prolongs a denial, an error or a silence by more than 5 s", through_resolved=False)
+def recovery(lab, through_resolved):
+    # {name: (the upstream's reply at first, for how many seconds)}. A silence of 3.5 s swallows three copies of a query.
+    faults = {
+        "denied.example.com": (Reply(), 0.5),
+        "empty.example.com": (Reply(code=NOERROR), 0.5),
+        "failing.example.com": (Reply(code=SERVFAIL), 0.5),
+        "long-failing.example.com": (Reply(code=SERVFAIL), 9),
+        "silent.example.com": (None, 3.5),
+    }
+    ends = {}
+    upstream = lab.add_scripted(lambda name: faults[name][0] if time.monotonic() < ends.get(name, 0) else ANY(name))
+    if through_resolved:
+        start_resolved(lab, global_dns=False)
+        use_resolved(f"DNS={upstream.address}\n")
+        lab.start()
+        lab.install()
+    else:
+        start_with(lab, upstream)
+    resolver = "127.0.0.53" if through_resolved else NODE_LOCAL
+
+    def seconds_late(name):
+        ends[name] = time.monotonic() + faults[name][1]
+        poll(lambda: dig(lab.n1, resolver, name, seconds=1).differs(data=[ADDRESS]), 30)
+        return time.monotonic() - ends[name]
+
+    with ThreadPoolExecutor(len(faults)) as pool:
+        for name, late in zip(faults, pool.map(seconds_late, faults), strict=True):
+            lab.expect(f"{name} resolves within 5 s", [] if 0 <= late <= 5 else [f"after {late:.1f} s"])
 
 
 @scenario("strict-short-names", "the host's short names with --dns-stale strict and without servers")

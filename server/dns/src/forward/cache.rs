@@ -18,8 +18,9 @@ use std::time::{Duration, Instant};
 /// How long a failure is remembered, so that clients that retry do not multiply the load on upstreams. It doubles while
 /// the failure lasts (RFC 9520, section 3.2).
 const FAILURE_LIFETIME: Duration = Duration::from_secs(1);
-/// The limit of that doubling.
-const MAX_FAILURE_LIFETIME: Duration = Duration::from_secs(16);
+/// The limit of that doubling. The last copy of a failed query may be 2 s old, and the two times together must stay
+/// below the 5 s by which a failure may outlast an outage.
+const MAX_FAILURE_LIFETIME: Duration = Duration::from_secs(2);
 /// A failure that comes this long after the last one expired starts again with [`FAILURE_LIFETIME`].
 const FAILURE_MEMORY: Duration = MAX_FAILURE_LIFETIME.saturating_mul(4);
 /// How long the answer of a later upstream stands in for that of an earlier one.

@@ -14,8 +14,9 @@ use std::collections::HashSet;
 
 /// Maximum TTL of a forwarded record.
 pub(super) const MAX_TTL_SECONDS: u32 = 3600;
-/// Maximum TTL of a negative answer.
-pub(super) const MAX_NEGATIVE_TTL_SECONDS: u32 = 60;
+/// Maximum TTL of a negative answer. TTLs age in whole seconds, so a client's cache can keep the answer for almost a
+/// second longer than ours. A new record therefore stays hidden for less than 5 s.
+pub(super) const MAX_NEGATIVE_TTL_SECONDS: u32 = 4;
 /// The greatest TTL whose top bit is not set.
 const MAX_VALID_TTL: u32 = 0x7fff_ffff;
 /// Maximum number of names in the chain of one response. A longer chain is treated as a loop.

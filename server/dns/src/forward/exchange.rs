@@ -31,8 +31,6 @@ const SHARING_TIME: Duration = Duration::from_secs(1);
 const MAX_SOCKETS: usize = 256;
 /// Queries share this many TCP or TLS connections. One that then waits long gets its own, up to [`MAX_SOCKETS`].
 const USUAL_STREAMS: usize = 8;
-/// How often a query is sent over UDP (RFC 9520, section 3.1).
-const UDP_COPIES: usize = 3;
 /// How long queries start without EDNS after only a copy without it was answered.
 const EDNS_PAUSE: Duration = Duration::from_secs(120);
 /// Opportunistic TLS gives up on a handshake after this long, which leaves time to ask over UDP.
@@ -195,7 +193,7 @@ impl Exchange {
         self.over_udp(question, format).await
     }
 
-    /// Sends copies of the query at growing intervals. They share an ID, so a response to any of them counts.
+    /// Sends copies of the query until the caller gives up. They share an ID, so a response to any of them counts.
     async fn over_udp(&self, question: &Question, format: Format) -> Result<Response, Closed> {
         let connection = self.udp_socket().map_err(|error| Closed::Unreachable(error.to_string()))?;
         let mut query = connection.start(question)?;
@@ -203,31 +201,33 @@ impl Exchange {
         // Some firewalls drop EDNS, which the C library does not use by default, so the second copy differs in that.
         // A query with the DO flag cannot do without it.
         let is_edns_optional = format == Format::Edns && !question.dnssec_ok;
-        let formats: [Format; UDP_COPIES] = if !is_edns_optional {
-            [format; UDP_COPIES]
+        let [mut next_format, mut other_format] = if !is_edns_optional {
+            [format, format]
         } else if self.has_edns_failed_recently() {
-            [Format::Plain, Format::Edns, Format::Plain]
+            [Format::Plain, Format::Edns]
         } else {
-            [Format::Edns, Format::Plain, Format::Edns]
+            [Format::Edns, Format::Plain]
         };
 
         // With at most a quarter of the timeout, the third copy still leaves before the client gives up.
-        let mut interval = self.limits.retransmit_interval.min(self.limits.timeout / 4);
-        for (copy, format) in formats.into_iter().enumerate() {
-            query.send(question, format);
-            let Ok(result) = tokio::time::timeout(interval, query.response()).await else {
-                interval *= 2;
-                continue;
-            };
-            let received = result?;
-            // Once both formats have been sent, the response shows which of them gets through.
-            if is_edns_optional && copy > 0 {
-                let failed_at = if received.may_have_edns { None } else { Some(Instant::now()) };
-                self.sockets.locked().edns_failed_at = failed_at;
+        let first_interval = self.limits.retransmit_interval.min(self.limits.timeout / 4);
+        let mut is_first_copy = true;
+        // RFC 9520 (section 3.1) allows a query three copies. This one also stands for the clients that join it later,
+        // who would not see the upstream's recovery without further copies.
+        let received = loop {
+            query.send(question, next_format);
+            let interval = if is_first_copy { first_interval } else { first_interval * 2 };
+            if let Ok(result) = tokio::time::timeout(interval, query.response()).await {
+                break result?;
             }
-            return Ok(received.response);
+            std::mem::swap(&mut next_format, &mut other_format);
+            is_first_copy = false;
+        };
+        // Once both formats have been sent, the response shows which of them gets through.
+        if is_edns_optional && !is_first_copy {
+            let failed_at = if received.may_have_edns { None } else { Some(Instant::now()) };
+            self.sockets.locked().edns_failed_at = failed_at;
         }
-        let received = query.response().await?;
         Ok(received.response)
     }
 

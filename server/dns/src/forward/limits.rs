@@ -17,7 +17,7 @@ pub(super) struct Limits {
     pub suspicion_delay: Duration,
     /// How long an upstream may respond to nothing before the next one is asked too.
     pub failover_delay: Duration,
-    /// The time before the second copy of an unanswered UDP query. It doubles for each further one.
+    /// The time before the second copy of an unanswered UDP query. Further ones follow at twice this interval.
     pub retransmit_interval: Duration,
     /// The time between health checks of an upstream that is down.
     pub check_interval: Duration,

@@ -43,15 +43,8 @@ impl ResolvedConf {
     /// Parses `files` in the order in which systemd-resolved reads them.
     pub fn parse<'a>(files: impl IntoIterator<Item = &'a [u8]>) -> Self {
         let mut parsed = Self::default();
-        for bytes in files {
-            let mut in_section = false;
-            for line in logical_lines(&decode(bytes)) {
-                if line.starts_with('[') {
-                    in_section = line == "[Resolve]";
-                } else if in_section && let Some((key, value)) = line.split_once('=') {
-                    parsed.assign(key.trim(), value.trim());
-                }
-            }
+        for (key, value) in files.into_iter().flat_map(assignments) {
+            parsed.assign(&key, &value);
         }
         parsed
     }
@@ -76,6 +69,20 @@ impl ResolvedConf {
             _ => {}
         }
     }
+}
+
+/// Returns the keys and values in a file's `[Resolve]` sections.
+pub(super) fn assignments(bytes: &[u8]) -> Vec<(String, String)> {
+    let mut assignments = Vec::new();
+    let mut in_section = false;
+    for line in logical_lines(&decode(bytes)) {
+        if line.starts_with('[') {
+            in_section = line == "[Resolve]";
+        } else if in_section && let Some((key, value)) = line.split_once('=') {
+            assignments.push((key.trim().to_owned(), value.trim().to_owned()));
+        }
+    }
+    assignments
 }
 
 /// Drops comment lines, and joins each line that ends with a backslash to the next.

@@ -128,7 +128,7 @@ fn keeps_signatures_and_denials_only_with_dnssec_ok() {
         let answer = from_corp(&asked, NXDomain, answers.clone(), authority.clone()).unwrap().resolved.answer;
         assert_eq!(answer.answers, answers[..answer_count]);
         assert_eq!(answer.authority, authority[..authority_count]);
-        assert!(answer.authority.iter().all(|record| record.ttl == 30));
+        assert!(answer.authority.iter().all(|record| record.ttl == MAX_NEGATIVE_TTL_SECONDS));
     }
 }
 
@@ -139,7 +139,7 @@ fn caps_ttls() {
         let segment = from_corp(&asked, NoError, vec![address("a.corp.", ttl, 1)], Vec::new()).unwrap();
         assert_eq!(segment.resolved.answer.answers[0].ttl, expected);
     }
-    for (ttl, minimum, expected) in [(5, 9, 5), (9, 5, 5), (900, 900, MAX_NEGATIVE_TTL_SECONDS)] {
+    for (ttl, minimum, expected) in [(2, 9, 2), (9, 2, 2), (900, 900, MAX_NEGATIVE_TTL_SECONDS)] {
         let segment = from_corp(&asked, NXDomain, Vec::new(), vec![soa("corp.", ttl, minimum)]).unwrap();
         assert_eq!(segment.resolved.answer.authority[0].ttl, expected);
     }

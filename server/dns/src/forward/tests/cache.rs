@@ -49,10 +49,11 @@ fn negative_answers_need_a_fitting_soa() {
             let received = resolved(code, answers, authority);
             seconds_cached(&Ok(extract(&question("a.corp."), received, &|_: &Name| true).unwrap()))
         };
-        assert_eq!(seconds(vec![], vec![soa("corp.", 300, 20)]), 20);
+        assert_eq!(seconds(vec![], vec![soa("corp.", 300, 20)]), 4);
+        assert_eq!(seconds(vec![], vec![soa("corp.", 300, 2)]), 2);
         assert_eq!(seconds(vec![], vec![]), 0);
         assert_eq!(seconds(vec![], vec![soa("example.", 300, 20)]), 0);
-        assert_eq!(seconds(vec![cname("a.corp.", "b.example.")], vec![soa("example.", 300, 20)]), 20);
+        assert_eq!(seconds(vec![cname("a.corp.", "b.example.")], vec![soa("example.", 300, 20)]), 4);
         assert_eq!(seconds(vec![cname("a.corp.", "b.example.")], vec![soa("corp.", 300, 20)]), 0);
     }
 }
@@ -74,7 +75,7 @@ fn failures_back_off_until_an_answer_or_a_recovery() {
         seconds
     };
     let (failure, answer) = (Err(ForwardError::Unreachable), segment(NoError, vec![address("a.corp.", 300, 1)]));
-    assert_eq!([(); 6].map(|()| seconds_after(&mut cache, &failure, Preferred)), [1, 2, 4, 8, 16, 16]);
+    assert_eq!([(); 6].map(|()| seconds_after(&mut cache, &failure, Preferred)), [1, 2, 2, 2, 2, 2]);
     cache.clear_failures();
     assert_eq!([(); 2].map(|()| seconds_after(&mut cache, &failure, Preferred)), [1, 2]);
     assert_eq!([Preferred, Substitute].map(|origin| seconds_after(&mut cache, &answer, origin)), [300, 1]);

@@ -137,6 +137,20 @@ async fn a_lost_datagram_is_sent_again() {
 }
 
 #[tokio::test]
+async fn a_query_in_flight_sees_a_late_recovery() {
+    const LOST_COPIES: usize = 8;
+    let copies = Mutex::new(0);
+    let upstream = Mock::start(move |received| {
+        let mut copies = copies.lock().unwrap();
+        *copies += usize::from(queried_name(&received.query) == "a.example.");
+        (*copies > LOST_COPIES).then(|| address_response(&received.query, 1))
+    })
+    .await;
+    let forwarder = start(&[upstream.entry()], Limits { retransmit_interval: SOON, timeout: SOON * 500, ..limits() });
+    assert_eq!(host_of(&forwarder, "a.example.").await, 1);
+}
+
+#[tokio::test]
 async fn dead_upstreams_are_still_tried_but_leave_room_for_other_questions() {
     let dead = Mock::start(|_| None).await;
     let short = Limits { failover_delay: SOON, timeout: SOON * 10, questions: 2, ..limits() };
