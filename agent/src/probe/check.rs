@@ -7,6 +7,7 @@ use crate::probe::http::HttpGet;
 use crate::workload::local::LocalWorkload;
 use crate::workload::spec::extension::Exchange;
 use fairlead_proto::error_chain::{chain, root_cause};
+use fairlead_proto::half_open;
 use fairlead_proto::v1::{Container, IntOrString, Probe, int_or_string};
 use std::error::Error;
 use std::io;
@@ -61,6 +62,13 @@ pub enum Check {
         /// The port to connect to.
         port: u16,
     },
+    /// Sends a SYN, and never completes the connection. Succeeds on a SYN-ACK.
+    HalfOpen {
+        /// The IP address or host name to probe.
+        host: String,
+        /// The port to probe.
+        port: u16,
+    },
     /// Opens a TCP connection and sends a request. Succeeds if the response contains the expected bytes.
     Exchange {
         /// The IP address or host name to connect to.
@@ -112,6 +120,9 @@ impl Check {
             Self::Exec { user, command } => runner.run(user, command, timeout).await.map_err(ProbeFailure::from),
             Self::Http(get) => timeout_at(deadline, get.run()).await.map_err(timed_out)?,
             Self::Tcp { host, port } => timeout_at(deadline, connect(host, *port)).await.map_err(timed_out)?.map(drop),
+            Self::HalfOpen { host, port } => {
+                timeout_at(deadline, probe_half_open(host, *port)).await.map_err(timed_out)?
+            }
             Self::Exchange { host, port, exchange } => {
                 let stream = timeout_at(deadline, connect(host, *port)).await.map_err(timed_out)??;
                 exchange::run(stream, exchange, deadline).await.map_err(ProbeFailure::from)
@@ -194,10 +205,24 @@ fn authority(host: &str, port: u16) -> String {
 
 /// Opens a TCP connection to an address or a name.
 pub async fn connect(host: &str, port: u16) -> Result<TcpStream, ProbeFailure> {
-    TcpStream::connect((host, port)).await.map_err(|error| {
-        let message = format!("dial tcp {}: {error}", authority(host, port));
-        ProbeFailure::of_connection(message, &error)
-    })
+    TcpStream::connect((host, port)).await.map_err(|error| dial_failure(host, port, &error))
+}
+
+/// Tries the addresses of `host` in the same order as [`connect`].
+async fn probe_half_open(host: &str, port: u16) -> ProbeResult {
+    let addresses = tokio::net::lookup_host((host, port)).await.map_err(|error| dial_failure(host, port, &error))?;
+    let mut last_error = io::Error::other("the name has no address");
+    for address in addresses {
+        match half_open::probe(address).await {
+            Ok(()) => return Ok(()),
+            Err(error) => last_error = error,
+        }
+    }
+    Err(dial_failure(host, port, &last_error))
+}
+
+fn dial_failure(host: &str, port: u16, error: &io::Error) -> ProbeFailure {
+    ProbeFailure::of_connection(format!("dial tcp {}: {error}", authority(host, port)), error)
 }
 
 async fn check_grpc_health(address: IpAddr, port: u16, service: &str) -> ProbeResult {
@@ -344,6 +369,17 @@ mod tests {
             ..Probe::default()
         };
         assert_eq!(readiness_check(&container(open), LOOPBACK, None).run(&runner(), SECOND).await, Ok(()));
+    }
+
+    #[tokio::test]
+    async fn half_open_probe_follows_the_port_without_connecting() {
+        let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+        listener.set_nonblocking(true).unwrap();
+        let check = Check::HalfOpen { host: "127.0.0.1".into(), port: listener.local_addr().unwrap().port() };
+        assert_eq!(check.run(&runner(), SECOND).await, Ok(()));
+        assert_eq!(listener.accept().unwrap_err().kind(), io::ErrorKind::WouldBlock);
+        drop(listener);
+        assert!(check.run(&runner(), SECOND).await.unwrap_err().is_refused);
     }
 
     #[tokio::test]

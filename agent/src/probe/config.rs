@@ -5,6 +5,7 @@
 use crate::probe::address::{NodeAddresses, ProbeTarget};
 use crate::probe::check::Check;
 use crate::probe::schedule::Timing;
+use crate::workload::exposure;
 use crate::workload::local::LocalWorkload;
 use crate::workload::probe_link::Declaration;
 use crate::workload::spec::extension::{EXCHANGE_MARK, ProbeExtension, ProbeKind, has_exchange};
@@ -55,7 +56,7 @@ impl ProbeConfig {
         let local = local.filter(|local| !local.commands.is_empty() || !local.startup_commands.is_empty());
         let local = local.map(|local| Box::new(LocalWorkload { held: None, ..local.clone() }));
         let declared = declared.filter(|declared| mark.is_some() && has_same_destinations(pod, &declared.pod, &target));
-        let extensions = declared.map(|declared| declared.extensions.clone()).unwrap_or_default();
+        let extensions = declared.map_or_else(|| assumed_extensions(pod), |declared| declared.extensions.clone());
         // Merely connecting would take a replica for a primary.
         let is_incomplete = mark.is_some_and(|mark| mark.hash.ends_with(EXCHANGE_MARK)) && !has_exchange(&extensions);
         Self {
@@ -86,8 +87,10 @@ impl ProbeConfig {
         let mut extensions = self.extensions.iter().flatten();
         let extension = extensions.find(|extension| extension.container == container.name && extension.kind == kind);
         let exchange = extension.and_then(|extension| extension.exchange.clone());
+        let is_half_open = extension.is_some_and(|extension| extension.is_half_open);
         let check = match (Check::plan(container, probe, &self.target, self.local.as_deref()), exchange) {
             (Check::Tcp { host, port }, Some(exchange)) => Check::Exchange { host, port, exchange },
+            (Check::Tcp { host, port }, None) if is_half_open => Check::HalfOpen { host, port },
             (Check::Tcp { .. }, None) if self.extensions.is_none() => Check::Never(UNDECLARED.to_owned()),
             (check, _) => check,
         };
@@ -112,6 +115,22 @@ impl ProbeConfig {
 
 fn annotations(pod: &Pod) -> Option<WorkloadAnnotations<'_>> {
     WorkloadAnnotations::parse(&pod.metadata.as_ref()?.annotations)
+}
+
+/// Returns the probe fields of a pod whose declaration is unknown, as after a restart during its termination. The pod of
+/// an exposure keeps its half-open probe.
+fn assumed_extensions(pod: &Pod) -> Vec<ProbeExtension> {
+    if !annotations(pod).is_some_and(|mark| mark.origin.ends_with(exposure::FILE_SUFFIX)) {
+        return Vec::new();
+    }
+    let half_open = |container: &Container| ProbeExtension {
+        container: container.name.clone(),
+        kind: ProbeKind::Readiness,
+        exchange: None,
+        is_half_open: true,
+        period_ms: None,
+    };
+    pod.spec.iter().flat_map(|spec| &spec.containers).map(half_open).collect()
 }
 
 /// Returns whether `pod` is a workload's, and its declaration is unknown or has changed since the pod was written.
@@ -175,6 +194,55 @@ mod tests {
         }
         assert_eq!(check(&declared.pod, None), undeclared);
         assert!(matches!(check(&with_socket("port: 6379").pod, None), Check::Tcp { .. }));
+    }
+
+    /// What version 0.3.0 writes for `fairlead expose port 3306 --name db`.
+    const EXPOSURE: &str = "\
+# Written by `fairlead expose`. Delete this file to take this host out of the Service.
+apiVersion: fairlead.io/v1
+kind: Workload
+labels:
+  fairlead.io/exposed: db
+name: db-exposed
+namespace: default
+ports:
+- name: exposed
+  port: 3306
+  protocol: TCP
+readinessProbe:
+  failureThreshold: 2
+  periodSeconds: 1
+  tcpSocket:
+    port: 3306
+";
+
+    #[test]
+    fn only_an_unedited_exposure_is_half_open_by_default() {
+        let declare = |text: &str| {
+            let form = spec::parse_file(text).unwrap().remove(0);
+            let placement = Placement { node: "n1", source: Source::File, origin: "db.default.exposed.yaml", run: "" };
+            Declaration { pod: spec::build_pod(&form, placement).unwrap(), extensions: extension::attached(&form.pod) }
+        };
+        let slower = EXPOSURE.replace("periodSeconds: 1", "periodSeconds: 5");
+        let without_header = EXPOSURE.replace(exposure::HEADER, "");
+        for (text, is_half_open) in [
+            (EXPOSURE, true),
+            (format!("{EXPOSURE}systemd: mariadb\n").as_str(), true),
+            (format!("{EXPOSURE}# A comment.\n").as_str(), true),
+            (format!("{EXPOSURE}terminationGracePeriodSeconds: 5\n").as_str(), false),
+            (without_header.as_str(), false),
+            (slower.as_str(), false),
+            (format!("{slower}    halfOpen: true\n").as_str(), true),
+        ] {
+            let declared = declare(text);
+            let host = "192.0.2.1".to_owned();
+            let port = 3306;
+            let expected = if is_half_open { Check::HalfOpen { host, port } } else { Check::Tcp { host, port } };
+            assert_eq!(check(&declared.pod, Some(&declared)), expected, "{text}");
+        }
+        let pod = declare(EXPOSURE).pod;
+        assert_eq!(pod, declare(&without_header).pod, "an upgrade must not replace the pod");
+        assert!(matches!(check(&pod, None), Check::HalfOpen { .. }));
     }
 
     #[test]

@@ -10,6 +10,7 @@ mod bindings;
 pub mod container;
 pub mod containers;
 pub mod desired;
+pub mod exposure;
 mod files;
 pub mod hold;
 pub mod local;

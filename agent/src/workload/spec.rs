@@ -5,7 +5,7 @@ mod compact_probe;
 pub(crate) mod extension;
 
 use crate::plan::Family;
-use crate::workload::unit_name;
+use crate::workload::{exposure, unit_name};
 use fairlead_proto::convert;
 use fairlead_proto::manifest;
 use fairlead_proto::model::workload::{self, Source};
@@ -301,7 +301,7 @@ fn parse_seconds(text: &str) -> Option<i64> {
 /// # Errors
 /// Returns a one-line message if the file is empty or invalid, or has too many documents.
 pub fn parse_file(text: &str) -> Result<Vec<WorkloadSpec>, String> {
-    let documents = manifest::documents(text).map_err(|error| one_line(&error.to_string()))?;
+    let mut documents = manifest::documents(text).map_err(|error| one_line(&error.to_string()))?;
     if documents.is_empty() {
         return Err("the file is empty: delete it to remove its workloads".to_owned());
     }
@@ -311,6 +311,7 @@ pub fn parse_file(text: &str) -> Result<Vec<WorkloadSpec>, String> {
             documents.len()
         ));
     }
+    exposure::apply_default_probe(text, &mut documents);
     let is_multi_document = documents.len() > 1;
     let specs = documents.into_iter().enumerate().map(|(index, document)| {
         let with_index =

@@ -1,5 +1,5 @@
-//! The probe fields that Kubernetes does not have: `tcpSocket.send`, `tcpSocket.expect` and `periodMilliseconds`. Does
-//! no I/O.
+//! The probe fields that Kubernetes does not have: `tcpSocket.send`, `tcpSocket.expect`, `tcpSocket.halfOpen` and
+//! `periodMilliseconds`. Does no I/O.
 //!
 //! Invariant: `send` may hold a password, so it never appears in a written pod, a hash or a message.
 
@@ -47,6 +47,8 @@ pub struct ProbeExtension {
     pub kind: ProbeKind,
     /// `tcpSocket.send` and `tcpSocket.expect`.
     pub exchange: Option<Exchange>,
+    /// `tcpSocket.halfOpen`.
+    pub is_half_open: bool,
     /// `periodMilliseconds`.
     pub period_ms: Option<u64>,
 }
@@ -61,14 +63,30 @@ pub(super) fn extract(manifest: &mut Value) -> Result<Vec<ProbeExtension>, Inval
             for (kind, key) in [(ProbeKind::Readiness, "readinessProbe"), (ProbeKind::Startup, "startupProbe")] {
                 let Some(probe) = container.get_mut(key).and_then(Value::as_object_mut) else { continue };
                 let field = format!("spec.{list}[{index}].{key}");
-                let (exchange, period_ms) = (take_exchange(probe, &field)?, take_period(probe, &field)?);
-                if exchange.is_some() || period_ms.is_some() {
-                    extensions.push(ProbeExtension { container: name.clone(), kind, exchange, period_ms });
+                let is_half_open = take_half_open(probe, &field)?;
+                let exchange = take_exchange(probe, &field)?;
+                let period_ms = take_period(probe, &field)?;
+                if is_half_open || exchange.is_some() || period_ms.is_some() {
+                    let container = name.clone();
+                    extensions.push(ProbeExtension { container, kind, exchange, is_half_open, period_ms });
                 }
             }
         }
     }
     Ok(extensions)
+}
+
+fn take_half_open(probe: &mut Map<String, Value>, field: &str) -> Result<bool, Invalid> {
+    let Some(socket) = probe.get_mut("tcpSocket").and_then(Value::as_object_mut) else { return Ok(false) };
+    let field = format!("{field}.tcpSocket.halfOpen");
+    match socket.remove("halfOpen") {
+        None | Some(Value::Null | Value::Bool(false)) => Ok(false),
+        Some(Value::Bool(true)) if socket.contains_key("expect") => {
+            Err(Invalid::forbidden(field, "may not be combined with send and expect"))
+        }
+        Some(Value::Bool(true)) => Ok(true),
+        Some(_) => Err(Invalid::forbidden(field, "must be true or false, without quotes")),
+    }
 }
 
 fn take_exchange(probe: &mut Map<String, Value>, field: &str) -> Result<Option<Exchange>, Invalid> {

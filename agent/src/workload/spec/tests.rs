@@ -237,6 +237,8 @@ fn invalid_probe_extensions_are_reported_without_the_password() {
         ("tcpSocket: {port: 1}, send: hunter2", "unknown field"),
         ("tcpSocket: {port: 1, send:hunter2, expect:a}", "a key has no value"),
         ("tcpSocket: {port: 1, send: a,hunter2, expect: a}", "a key has no value"),
+        ("tcpSocket: {port: 1, halfOpen: true, send: hunter2, expect: a}", "halfOpen: Forbidden: may not be combined"),
+        ("tcpSocket: {port: 1, halfOpen: 'true'}", "must be true or false"),
         ("tcpSocket: {port: 1, expect: null}", "expect: Required value"),
         ("tcpSocket: {port: 1}, periodMilliseconds: '250'", "without quotes"),
         (long.as_str(), "more than 1024 bytes"),

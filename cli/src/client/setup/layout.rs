@@ -92,8 +92,7 @@ pub const UNIT_FILES: [(&str, &str); 6] = [
 pub const DIRECTORIES: [&str; 6] = [SERVER.data_dir, AGENT.data_dir, BACKUP_DIR, WORKLOADS_DIR, CONFIG_DIR, STATE_ROOT];
 
 /// The first line of a workload file that `fairlead expose` wrote.
-pub const EXPOSED_HEADER: &str =
-    "# Written by `fairlead expose`. Delete this file to take this host out of the Service.\n";
+pub const EXPOSED_HEADER: &str = fairlead_agent::workload::exposure::HEADER;
 
 #[cfg(test)]
 mod tests {

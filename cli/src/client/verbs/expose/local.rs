@@ -15,14 +15,15 @@ use crate::client::{Session, failure::Failure};
 use crate::options::{GlobalOptions, read_small_file};
 use crate::system::{files, systemd};
 use anyhow::Context as _;
-use fairlead_proto::manifest;
+use fairlead_agent::workload::exposure;
 use fairlead_proto::model::{DEFAULT_NAMESPACE, exposed};
 use fairlead_proto::v1::{ExposeRequest, ExposeResponse, Object, object};
+use fairlead_proto::{half_open, manifest};
 use serde_json::{Value, json};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 /// How long a port that accepts connections has to become an endpoint on all nodes.
 const READY_TIMEOUT: Duration = Duration::from_secs(20);
@@ -30,6 +31,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often the port is tried, with growing pauses of 2.8 s in total.
 const LISTEN_ATTEMPTS: u32 = 8;
+/// Follows the header in the file of a TCP port.
+const PROBE_NOTE: &str =
+    "# The probe completes no connection. To keep that after an edit, add `halfOpen: true` to tcpSocket.\n";
 
 /// What is exposed.
 #[derive(Debug, PartialEq, Eq)]
@@ -98,22 +102,10 @@ impl Exposure {
     }
 
     fn workload_file(&self) -> anyhow::Result<String> {
-        let mut workload = json!({
-            "apiVersion": "fairlead.io/v1",
-            "kind": "Workload",
-            "name": format!("{}-exposed", self.name.get(..50).unwrap_or(&self.name)),
-            "namespace": self.namespace,
-            "labels": {exposed::LABEL: self.name},
-            "ports": [{"name": exposed::PORT_NAME, "port": self.local_port, "protocol": self.protocol}],
-        });
-        if let Some(unit) = &self.unit {
-            workload["systemd"] = unit.as_str().into();
-        }
-        if self.protocol == "TCP" {
-            workload["readinessProbe"] =
-                json!({"tcpSocket": {"port": self.local_port}, "periodSeconds": 1, "failureThreshold": 2});
-        }
-        let text = format!("{EXPOSED_HEADER}{}", to_yaml_string(&workload).map_err(request_error)?);
+        let unit = self.unit.as_deref();
+        let workload = exposure::document(&self.namespace, &self.name, self.local_port, &self.protocol, unit);
+        let note = if self.protocol == "TCP" { PROBE_NOTE } else { "" };
+        let text = format!("{EXPOSED_HEADER}{note}{}", to_yaml_string(&workload).map_err(request_error)?);
         fairlead_agent::workload::spec::parse_file(&text).map_err(anyhow::Error::msg)?;
         Ok(text)
     }
@@ -145,7 +137,8 @@ pub async fn run(global: &GlobalOptions, args: &ExposeArgs, source: &Source<'_>)
     let cluster = node.describe().await?;
     let address = cluster.node_addresses.iter().find_map(|address| address.parse().ok());
     let address = address.context("this host's agent has not registered; see `systemctl status fairlead-agent`")?;
-    let (path, is_serving) = (workload_path(&installed, &exposure)?, check_source(&exposure, address)?);
+    let path = workload_path(&installed, &exposure)?;
+    let is_serving = check_source(&exposure, address).await?;
     let existing = exposure.manifest(node.expose(exposure.request(0)).await?);
     existing.as_ref().map(|service| require_match(service, &exposure, args)).transpose()?;
     if args.write.dry_run != DryRun::None {
@@ -171,14 +164,15 @@ pub async fn run(global: &GlobalOptions, args: &ExposeArgs, source: &Source<'_>)
 }
 
 fn workload_path(installed: &Installed, exposure: &Exposure) -> anyhow::Result<PathBuf> {
-    let path = installed.agent.workloads_dir().join(format!("{}.{}.exposed.yaml", exposure.name, exposure.namespace));
+    let file_name = format!("{}.{}{}", exposure.name, exposure.namespace, exposure::FILE_SUFFIX);
+    let path = installed.agent.workloads_dir().join(file_name);
     let is_ours = || path.is_file() && read_small_file(&path).is_ok_and(|text| text.starts_with(EXPOSED_HEADER));
     anyhow::ensure!(!files::is_present(&path) || is_ours(), "{} exists already; choose another --name", path.display());
     Ok(path)
 }
 
 /// Fails if the port or unit can never be an endpoint, and returns whether it can be one now.
-fn check_source(exposure: &Exposure, address: IpAddr) -> anyhow::Result<bool> {
+async fn check_source(exposure: &Exposure, address: IpAddr) -> anyhow::Result<bool> {
     let (port, mut is_serving) = (exposure.local_port, true);
     if let Some(name) = &exposure.unit {
         let unit = systemd::Unit::read(name)?;
@@ -195,17 +189,9 @@ fn check_source(exposure: &Exposure, address: IpAddr) -> anyhow::Result<bool> {
             is_serving = false;
         }
     }
-    let accepts = |ip: IpAddr| TcpStream::connect_timeout(&SocketAddr::new(ip, port), CONNECT_TIMEOUT).is_ok();
-    // A program that was just started may need a moment.
-    let accepts_soon = || {
-        (0..LISTEN_ATTEMPTS).any(|attempt| {
-            std::thread::sleep(POLL_INTERVAL * attempt);
-            accepts(address)
-        })
-    };
-    if is_serving && exposure.protocol == "TCP" && !accepts_soon() {
+    if is_serving && exposure.protocol == "TCP" && !listens_soon(address, port).await {
         anyhow::ensure!(
-            !accepts(Ipv4Addr::LOCALHOST.into()) && !accepts(Ipv6Addr::LOCALHOST.into()),
+            !listens(Ipv4Addr::LOCALHOST.into(), port).await && !listens(Ipv6Addr::LOCALHOST.into(), port).await,
             "port {port} accepts connections only on the loopback address; make the program listen on {address} too"
         );
         eprintln!(
@@ -218,6 +204,23 @@ fn check_source(exposure: &Exposure, address: IpAddr) -> anyhow::Result<bool> {
         eprintln!("warning: this host's firewall keeps other nodes from port {port}; run `{command}`");
     }
     Ok(is_serving)
+}
+
+/// Returns whether a TCP port accepts connections. The program behind it sees none.
+async fn listens(ip: IpAddr, port: u16) -> bool {
+    let answer = timeout(CONNECT_TIMEOUT, half_open::probe(SocketAddr::new(ip, port))).await;
+    matches!(answer, Ok(Ok(())))
+}
+
+/// Like [`listens`], but gives a program that was just started a moment.
+async fn listens_soon(ip: IpAddr, port: u16) -> bool {
+    for attempt in 0..LISTEN_ATTEMPTS {
+        sleep(POLL_INTERVAL * attempt).await;
+        if listens(ip, port).await {
+            return true;
+        }
+    }
+    false
 }
 
 /// Fails if the flags ask for another Service than the one that exists.
