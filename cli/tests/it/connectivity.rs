@@ -166,7 +166,7 @@ fn assert_healthy_cluster_passes(mode: Mode, tag: &str) -> Fixture {
         assert_result(
             &results,
             &format!("{node} default/sticky:http Affinity ok"),
-            "all 4 connections reached 10.244.",
+            "all 2 connections reached 10.244.",
         );
         assert_result(
             &results,

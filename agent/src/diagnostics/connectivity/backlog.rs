@@ -1,7 +1,8 @@
 //! Finds listening sockets on this host that accept no connections.
 //!
 //! The kernel completes a TCP handshake on the listener's behalf, so a connection that opens proves little. The process may
-//! be stopped, or the socket may only reserve a published port for a container engine.
+//! be stopped, or the socket may only reserve a published port for a container engine. The test's own
+//! handshakes never complete, so the evidence is the connections of clients that wait in the accept queue.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{BufRead as _, BufReader};

@@ -4,7 +4,8 @@
 //! namespace, like the agent's stream to the servers.
 
 use crate::diagnostics::connectivity::dns::{self, Kind, Reply};
-use crate::diagnostics::connectivity::plan::{Attempt, Observation, Outcome, Responder, Task};
+use crate::diagnostics::connectivity::handshake;
+use crate::diagnostics::connectivity::plan::{AFFINITY_CONNECTIONS, Attempt, Observation, Outcome, Responder, Task};
 use crate::kernel::linux::{EventLoop, FlowTuple, in_namespace, lookup_reply_sources};
 use crate::plan::service::Protocol;
 use futures::stream::{self, StreamExt as _};
@@ -13,11 +14,13 @@ use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
 use std::path::Path;
 use std::time::{Duration, Instant};
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::UdpSocket;
 use tokio::time::timeout;
 
-/// Timeout of one connection or DNS query.
+/// Timeout of one datagram or DNS query.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Timeout of one TCP attempt. It ends before the kernel would repeat the SYN.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_millis(950);
 /// Interval at which an unanswered datagram or DNS query is resent, in case it was lost.
 const RESEND_INTERVAL: Duration = Duration::from_millis(350);
 /// Timeout of each phase: first all connections, then all DNS queries. An attempt that is unfinished by then has no
@@ -25,8 +28,6 @@ const RESEND_INTERVAL: Duration = Duration::from_millis(350);
 const PHASE_TIMEOUT: Duration = Duration::from_millis(1_700);
 /// Maximum number of concurrent attempts in one test.
 const MAX_CONCURRENT_ATTEMPTS: usize = 256;
-/// Number of connections in a session affinity test, which must all reach the same endpoint.
-const AFFINITY_CONNECTIONS: usize = 4;
 /// The payload of a UDP test datagram.
 const UDP_PAYLOAD: &[u8] = b"fairlead connectivity test\n";
 
@@ -154,37 +155,31 @@ fn outcome_from_error(error: &io::Error) -> Outcome {
     }
 }
 
-/// Starts a non-blocking connect and returns the socket with its local address, which the conntrack lookup needs.
-fn start_connect(to: SocketAddr, kind: Type) -> io::Result<(Socket, SocketAddr)> {
-    let socket = Socket::new(Domain::for_address(to), kind, None)?;
+/// Starts a non-blocking connect and returns the local address, which the conntrack lookup needs.
+fn start_connect(socket: &Socket, to: SocketAddr) -> io::Result<SocketAddr> {
     socket.set_nonblocking(true)?;
     match socket.connect(&to.into()) {
         // EINPROGRESS has no stable `ErrorKind`.
         Err(error) if error.raw_os_error() != Some(nix::errno::Errno::EINPROGRESS as i32) => return Err(error),
         _ => {}
     }
-    let from =
-        socket.local_addr()?.as_socket().ok_or_else(|| io::Error::other("the socket has no local IP address"))?;
-    Ok((socket, from))
+    socket.local_addr()?.as_socket().ok_or_else(|| io::Error::other("the socket has no local IP address"))
 }
 
 async fn dial_tcp(to: SocketAddr) -> io::Result<DialResult> {
-    let (socket, from) = start_connect(to, Type::STREAM)?;
-    let stream = TcpStream::from_std(socket.into())?;
-    let outcome = match timeout(ATTEMPT_TIMEOUT, stream.writable()).await {
+    let socket = handshake::socket(to)?;
+    let from = start_connect(&socket, to)?;
+    let outcome = match timeout(HANDSHAKE_TIMEOUT, handshake::answer(&socket)).await {
         Err(_) => Outcome::Silent,
         Ok(Err(error)) => outcome_from_error(&error),
-        Ok(Ok(())) => match stream.take_error() {
-            Ok(None) if stream.peer_addr().is_ok() => Outcome::Answered,
-            Ok(None) => Outcome::Failed("the socket is not connected but reported no error".to_owned()),
-            Ok(Some(error)) | Err(error) => outcome_from_error(&error),
-        },
+        Ok(Ok(())) => Outcome::Answered,
     };
     Ok(DialResult { outcome, flow: Some(FlowTuple { protocol: Protocol::Tcp, from, to }) })
 }
 
 async fn dial_udp(to: SocketAddr) -> io::Result<DialResult> {
-    let (socket, from) = start_connect(to, Type::DGRAM)?;
+    let socket = Socket::new(Domain::for_address(to), Type::DGRAM, None)?;
+    let from = start_connect(&socket, to)?;
     let socket = UdpSocket::from_std(socket.into())?;
     let mut blocked_locally = false;
     let exchange = async {
@@ -236,7 +231,8 @@ pub(in crate::diagnostics) async fn exchange_dns<T>(
     let id = rand::random();
     let question = dns::question(id, name, kind).ok_or_else(|| format!("{name:?} is not a valid DNS name"))?;
     let exchange = async {
-        let (socket, _) = start_connect(address, Type::DGRAM)?;
+        let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
+        start_connect(&socket, address)?;
         let socket = UdpSocket::from_std(socket.into())?;
         let mut bytes = [0; dns::PAYLOAD as usize];
         loop {
@@ -308,6 +304,8 @@ mod tests {
             .collect();
         let expected = [Some(&Answered), Some(&Refused), Some(&Answered), Some(&Silent), Some(&Answered), None, None];
         assert_eq!(outcomes, expected);
+        listener.set_nonblocking(true).unwrap();
+        assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock, "no connection was completed");
         assert!(
             matches!(&observed[5].0, Observation::Told(Err(error)) if error.contains("no reply")),
             "{:?}",

@@ -4,12 +4,13 @@
 //! makes the connections and DNS queries. Evaluation compares each result with its expectation. The agent also checks
 //! for local endpoints that listen but accept no connections. Only that check and dialling do I/O.
 //!
-//! The agent connects only to Service addresses and sends DNS queries only about Services.
+//! The agent connects only to Service addresses, completes no TCP handshake, and sends DNS queries only about Services.
 
 mod backlog;
 pub mod dial;
 pub mod dns;
 pub mod evaluate;
+mod handshake;
 pub mod plan;
 
 use crate::diagnostics::inspect::Inspect;

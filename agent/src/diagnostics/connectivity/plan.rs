@@ -7,6 +7,7 @@ use crate::diagnostics::connectivity::dns::{Kind, Record, Reply, reverse};
 use crate::plan::service::{Backend, PortPlan, Protocol, plan_ports};
 use crate::plan::trace::{Packet, TraceOutcomes};
 use crate::plan::{Family, NodeFacts};
+use fairlead_proto::model::annotations::allows_probes;
 use fairlead_proto::v1::{Endpoint, HeadlessService, ReachQuery, ServiceItem};
 use fairlead_proto::view::{NamespacedName, NodeView, ServiceView};
 use std::collections::BTreeSet;
@@ -17,11 +18,16 @@ const MAX_DIALS_AND_QUERIES: (usize, usize) = (256, 384);
 /// Maximum number of other nodes whose NodePorts a node tests. It takes those that follow it in name order, so that
 /// every node is tested by some other node.
 const MAX_PEER_NODES: usize = 8;
+/// Number of connections in a session affinity test, which must all reach the same endpoint.
+pub(super) const AFFINITY_CONNECTIONS: usize = 2;
+/// Maximum number of SYNs that a node sends through its own rules to a Service port in one family. A NodePort test adds
+/// one with the node's address, and `ufw limit` blocks a source at its sixth.
+const MAX_OWN_SYNS: usize = 4;
 
 /// The action of an [`Attempt`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Task {
-    /// Opens a TCP connection or sends a UDP datagram.
+    /// Sends a TCP SYN or a UDP datagram.
     Dial {
         /// The transport protocol.
         protocol: Protocol,
@@ -114,7 +120,7 @@ pub enum Responder {
 /// The outcome of one connection or datagram.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Outcome {
-    /// The connection was established, or the datagram got a response.
+    /// The SYN got a SYN-ACK, or the datagram got a response.
     Answered,
     /// The connection or datagram was refused.
     Refused,
@@ -145,8 +151,9 @@ pub enum Observation {
 #[must_use]
 pub fn plan(view: &NodeView, facts: &NodeFacts, query: &ReachQuery) -> (Vec<Attempt>, u32) {
     let zone = crate::plan::compile::node_zone(view, facts);
+    let peers: Vec<&String> = peer_nodes(facts, query).collect();
     let mut attempts = Vec::new();
-    for service_name in &query.services {
+    for (service_index, service_name) in query.services.iter().enumerate() {
         let name = NamespacedName::parse(service_name);
         let Some(service) = view.services.get(&name) else { continue };
         let item = service.item();
@@ -156,26 +163,63 @@ pub fn plan(view: &NodeView, facts: &NodeFacts, query: &ReachQuery) -> (Vec<Atte
             Family::ALL.into_iter().flat_map(for_family).collect()
         };
         let local_plans = plans(facts, &zone);
+        let first_attempt = attempts.len();
         for (family, plan) in &local_plans {
-            attempts.extend(cluster_ip_attempts(plan));
-            attempts.extend(external_attempts(plan));
-            attempts.extend(local_node_port_attempts(plan, facts, *family));
+            let mut own_attempts = cluster_ip_attempts(plan);
+            own_attempts.extend(external_attempts(plan));
+            own_attempts.extend(local_node_port_attempts(plan, facts, *family));
+            limit_syns(&mut own_attempts);
+            attempts.extend(own_attempts);
             attempts.extend(hairpin_attempts(plan, service, facts, *family));
         }
-        for peer in peer_nodes(facts, query) {
+        for (peer_index, peer) in peers.iter().copied().enumerate() {
             let Some(node) = view.nodes.get(peer) else { continue };
             let peer_facts = NodeFacts { node_name: peer.clone(), ..facts.clone() };
+            // All nodes choose the same position, so each is chosen once. The next Service tests other pairs of nodes.
+            let is_chosen = peer_index == service_index % peers.len();
             for (family, plan) in plans(&peer_facts, &node.zone) {
+                // With the policy Cluster, the SYNs of all nodes could reach one endpoint with the peer's address.
+                if plan.protocol == Protocol::Tcp && !item.external_local && !is_chosen {
+                    continue;
+                }
                 let mut addresses = node.addresses.iter().filter_map(|text| text.parse::<IpAddr>().ok());
                 let has_source = facts.node_ips.iter().any(|ip| Family::from_ip(*ip) == family);
                 let address = addresses.find(|ip| has_source && Family::from_ip(*ip) == family);
                 attempts.extend(address.and_then(|ip| peer_node_port_attempt(&plan, peer, ip)));
             }
         }
+        if !allows_probes(&item.annotations) {
+            skip_dials(&mut attempts[first_attempt..]);
+        }
         attempts.extend(service_dns_attempts(&item, query));
     }
     attempts.extend(query.headless.iter().flat_map(|service| headless_dns_attempts(service, query)));
     apply_limits(attempts)
+}
+
+/// Skips the attempts that would exceed [`MAX_OWN_SYNS`].
+fn limit_syns(attempts: &mut [Attempt]) {
+    let mut total = 0;
+    for attempt in attempts {
+        let syns = match (&attempt.task, &attempt.expect) {
+            (Task::Dial { protocol: Protocol::Tcp, .. }, Expectation::Reaches(_)) => 1,
+            (Task::Stay { protocol: Protocol::Tcp, .. }, _) => AFFINITY_CONNECTIONS,
+            _ => continue,
+        };
+        total += syns;
+        if total > MAX_OWN_SYNS {
+            attempt.task = Task::Skip("more connection attempts could trip an endpoint's rate limit");
+        }
+    }
+}
+
+/// Skips the attempts that would send packets to a Service that has opted out of probes.
+fn skip_dials(attempts: &mut [Attempt]) {
+    for attempt in attempts {
+        if matches!(attempt.task, Task::Dial { .. } | Task::Stay { .. }) {
+            attempt.task = Task::Skip("the Service has the annotation fairlead.io/path-probes=false");
+        }
+    }
 }
 
 fn apply_limits(attempts: Vec<Attempt>) -> (Vec<Attempt>, u32) {
@@ -501,6 +545,32 @@ mod tests {
         ));
         assert_eq!(local[1], "NodePort 10.0.0.1:30080/tcp here => 10.244.1.2:8080");
         assert_eq!(local[3], "NodePort 10.0.0.2:30080/tcp at n2 => Lost");
+    }
+
+    #[test]
+    fn an_endpoint_gets_few_syns_and_none_after_opting_out() {
+        let sent = |annotation: &str| -> Vec<String> {
+            let change = |item: &mut ServiceItem| {
+                item.r#type = "NodePort".into();
+                item.ports[0].node_port = 30_080;
+                item.affinity_seconds = 60;
+                item.external_ips = vec!["192.0.2.1".into(), "192.0.2.2".into()];
+                item.annotations.insert("fairlead.io/path-probes".into(), annotation.into());
+            };
+            let view = view(change, vec![endpoint("10.244.1.2", "n1"), endpoint("10.244.2.2", "n2")]);
+            let query = ReachQuery { nodes: vec!["n1".into(), "n2".into(), "n3".into()], ..query() };
+            let (mut attempts, _) = plan(&view, &facts("n1"), &query);
+            attempts.retain(|attempt| matches!(attempt.task, Task::Dial { .. } | Task::Stay { .. }));
+            attempts.iter().map(|attempt| format!("{} {}", attempt.kind, attempt.target)).collect()
+        };
+        let expected = [
+            "ClusterIP 10.96.0.10:80/tcp",
+            "Affinity 10.96.0.10:80/tcp",
+            "External 192.0.2.1:80/tcp",
+            "NodePort 10.0.0.2:30080/tcp at n2",
+        ];
+        assert_eq!(sent("true"), expected);
+        assert_eq!(sent("false"), Vec::<String>::new());
     }
 
     #[test]

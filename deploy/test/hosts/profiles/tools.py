@@ -2,6 +2,7 @@
 
 import concurrent.futures
 import itertools
+import socket
 import threading
 
 from deploy.harness.objects import DEFAULT_NAMESPACE, SERVICE_PORT, service_manifest, write_workload
@@ -31,6 +32,9 @@ def plain(case):
         (stuck,) = case.cluster.create_services("stuck", ports=ports)
         case.eventually("the backend is registered", lambda: [] if case.cluster.endpoints(stuck) else ["no endpoint"])
         case.cluster.program_a_change()
+        # The test completes no connection itself, so it needs a client's in the accept queue.
+        with case.n1.socket(4, socket.SOCK_STREAM) as client:
+            client.connect((case.n1.ip[4], 8082))
         result = case.cluster.cli("connectivity", "test", "stuck", check=False)
         problems = [] if result.returncode == 1 else [f"exit code {result.returncode}", *result.output.splitlines()]
         case.expect("connectivity test fails for a backend that never accepts", problems)
