@@ -7,7 +7,7 @@
 # Ansible collection to its rules · demo · test · jepsen · bench · bench-dns · bench-failover · failover · ci ·
 # host-profiles: the container engines and firewalls of `make test-hosts` · dns-clients: the programs of `make test-dns` ·
 # tools: the clients and backends of `make test-tools` · differential: to run kube-apiserver · browser: to test `fairlead ui` ·
-# databases: PostgreSQL, Patroni, Redis and their clients, for the recipes · qemu: a kernel with WireGuard · bench-pods
+# databases: MariaDB, PostgreSQL, Patroni, Redis and their clients · qemu: a kernel with WireGuard · bench-pods
 set -euo pipefail
 packages=()
 for purpose in "$@"; do
@@ -36,7 +36,7 @@ for purpose in "$@"; do
       packages+=(aardvark-dns bind9-dnsutils bind9-host curl dnsmasq-base gcc haproxy libc6-dev musl-tools nginx openssl systemd) ;;
     failover) packages+=(bind9-dnsutils bird2 procps vde-switch vde-wirefilter) ;;
     tools) packages+=(bind9-dnsutils curl nginx openssl util-linux) ;;
-    databases) packages+=(patroni postgresql python3-psycopg python3-psycopg-pool python3-redis redis-sentinel redis-server) ;;
+    databases) packages+=(mariadb-server patroni postgresql python3-psycopg python3-psycopg-pool python3-redis redis-sentinel redis-server) ;;
     browser) packages+=(chromium chromium-driver fonts-dejavu-core) ;;
     differential) packages+=(ca-certificates etcd-server openssl python3-venv) ;;
     ci) packages+=(rsync) ;;
@@ -85,7 +85,7 @@ if ! install 2> /dev/null; then
 fi
 # What a package enabled would start at the next boot.
 for daemon in nginx:nginx haproxy:haproxy keepalived:keepalived bird2:bird etcd-server:etcd knot:knot prometheus:prometheus \
-  patroni:patroni postgresql:postgresql redis-sentinel:redis-sentinel redis-server:redis-server; do
+  mariadb-server:mariadb patroni:patroni postgresql:postgresql redis-sentinel:redis-sentinel redis-server:redis-server; do
   case " ${missing[*]} " in
     *" ${daemon%%:*} "*)
       if command -v systemctl > /dev/null; then systemctl -q disable "${daemon##*:}" > /dev/null 2>&1 || true; fi
