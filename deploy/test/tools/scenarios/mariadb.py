@@ -35,6 +35,9 @@ def login_problems(client: Machine, address: str) -> list[str]:
 @scenario("mariadb", "expose, why, check and connectivity test complete no connection", machines=2, slow=True)
 def mariadb(lab: Lab) -> None:
     host = lab.machines[0]
+    # MariaDB keeps no count for an address whose reverse look-up fails.
+    names = "".join(f"{machine.ip[4]} {machine.name}\n" for machine in lab.machines)
+    host.write("/etc/hosts", f"127.0.0.1 localhost\n{names}")
     host.run("mariadb-install-db", "--no-defaults", DATA, "--user=root", "--skip-test-db")
     host.write("/etc/init.sql", "CREATE USER app IDENTIFIED BY 'example';\n")
     flags = ["--user=root", "--init-file=/etc/init.sql", "--max-connect-errors=2"]
