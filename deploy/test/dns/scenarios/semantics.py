@@ -150,7 +150,7 @@ def reverse_names(lab):
 @scenario("recovery-resolved", "the same through systemd-resolved", through_resolved=True)
 @scenario("recovery", "no cache prolongs a denial, an error or a silence by more than 5 s", through_resolved=False)
 def recovery(lab, through_resolved):
-    # {name: (the upstream's reply at first, for how many seconds)}. A silence of 3.5 s swallows three copies of a query.
+    # {name: (the first reply, for how many seconds)}. A silence of 3.5 s swallows three copies of a query.
     faults = {
         "denied.example.com": (Reply(), 0.5),
         "empty.example.com": (Reply(code=NOERROR), 0.5),
