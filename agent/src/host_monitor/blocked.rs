@@ -4,8 +4,9 @@ use super::host::Connection;
 use super::ring::Successor;
 use crate::host::conditions::{affecting, failing, without_fix};
 use fairlead_proto::host_check::connect_to_endpoints;
+use fairlead_proto::model::annotations::allows_probes;
 use fairlead_proto::v1::{HostCondition, HostConditionState};
-use fairlead_proto::view::EndpointList;
+use fairlead_proto::view::{EndpointList, ServiceView};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -18,18 +19,23 @@ const MAX_ENDPOINTS: usize = 2;
 /// How long one check lasts. It holds several rounds of SYNs, so that packet loss does not look like silence.
 const WINDOW: Duration = Duration::from_millis(400);
 
-/// Returns up to [`MAX_ENDPOINTS`] of the ready TCP endpoints at a host's own addresses.
+/// Returns up to [`MAX_ENDPOINTS`] of the ready TCP endpoints at a host's own addresses, of Services that allow
+/// probes.
 pub(super) fn endpoints_at<'a>(
-    services: impl Iterator<Item = &'a EndpointList>,
+    services: impl Iterator<Item = &'a ServiceView>,
     addresses: &[IpAddr],
 ) -> Vec<SocketAddr> {
     let mut found = Vec::new();
-    for endpoints in services {
+    for service in services {
         for &address in addresses {
             if !may_connect(address) {
                 continue;
             }
-            for port in ready_tcp_ports(endpoints, address) {
+            let ports = ready_tcp_ports(&service.endpoints, address);
+            if ports.is_empty() || !allows_probes(&service.item().annotations) {
+                continue;
+            }
+            for port in ports {
                 let endpoint = SocketAddr::new(address, port);
                 // Several Services can have the same endpoint.
                 if !found.contains(&endpoint) {
@@ -78,24 +84,37 @@ fn may_connect(address: IpAddr) -> bool {
     }
 }
 
-/// Connects to a closed port of the host at `address`, and to its `endpoints`.
-pub(super) async fn connect(address: IpAddr, endpoints: Vec<SocketAddr>) -> Connection {
-    let mut targets = Vec::new();
-    if may_connect(address) {
-        targets.push(SocketAddr::new(address, CLOSED_PORT));
+/// Connects to a closed port of the host at `address`.
+pub(super) async fn connect_to_closed_port(address: IpAddr) -> Connection {
+    if !may_connect(address) {
+        return Connection::Silent;
     }
-    targets.extend(&endpoints);
+    connect(SocketAddr::new(address, CLOSED_PORT), Connection::Silent).await
+}
+
+/// Connects to a host's `endpoints` one after the other, so that a host that is up gets a single SYN.
+pub(super) async fn connect_to_each(endpoints: Vec<SocketAddr>) -> Connection {
+    let mut result = Connection::Silent;
+    for endpoint in endpoints {
+        result = connect(endpoint, Connection::EndpointsSilent).await;
+        if result != Connection::EndpointsSilent {
+            break;
+        }
+    }
+    result
+}
+
+/// Returns `if_silent` if nothing responds.
+async fn connect(target: SocketAddr, if_silent: Connection) -> Connection {
     // A refusal also shows that the host is up.
     let until_accepted = false;
-    let answer = connect_to_endpoints(&targets, WINDOW, until_accepted).await;
+    let answer = connect_to_endpoints(&[target], WINDOW, until_accepted).await;
     if answer.host_responded {
         Connection::Answered
-    } else if !answer.conclusive {
-        Connection::Inconclusive
-    } else if endpoints.is_empty() {
-        Connection::Silent
+    } else if answer.conclusive {
+        if_silent
     } else {
-        Connection::EndpointsSilent
+        Connection::Inconclusive
     }
 }
 
@@ -122,7 +141,8 @@ pub(super) fn condition(blocked: &[&Successor]) -> HostCondition {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fairlead_proto::v1::{Endpoint, EndpointPort};
+    use fairlead_proto::model::annotations::PATH_PROBES;
+    use fairlead_proto::v1::{Endpoint, EndpointPort, ServiceItem};
 
     #[test]
     fn only_ready_tcp_endpoints_at_the_hosts_own_addresses_are_used() {
@@ -139,6 +159,9 @@ mod tests {
             list.insert(&Endpoint { address, pod_name, ready, ports, ..Endpoint::default() });
         }
         let addresses = [IpAddr::from([169, 254, 0, 9]), IpAddr::from([192, 0, 2, 1])];
-        assert_eq!(endpoints_at([&list, &list].into_iter(), &addresses), [SocketAddr::new(addresses[1], 3)]);
+        let service = ServiceView::new(&ServiceItem::default(), list.clone());
+        assert_eq!(endpoints_at([&service, &service].into_iter(), &addresses), [SocketAddr::new(addresses[1], 3)]);
+        let item = ServiceItem { annotations: [(PATH_PROBES.into(), "false".into())].into(), ..ServiceItem::default() };
+        assert!(endpoints_at([&ServiceView::new(&item, list)].into_iter(), &addresses).is_empty());
     }
 }

@@ -43,8 +43,21 @@ const FALSE_ALARM_MEMORY: Duration = Duration::from_secs(60);
 const CONNECT_INTERVAL: Duration = Duration::from_secs(2);
 /// Pause between connections to a host that answers nothing.
 const SILENT_CONNECT_INTERVAL: Duration = Duration::from_secs(3);
+/// Pause between connections to a host's endpoints. A firewall that limits new connections has forgotten the last one
+/// by then. It is doubled after silence, for which two SYNs were sent.
+const ENDPOINTS_INTERVAL: Duration = Duration::from_secs(31);
 /// How long a host must answer echo requests before they no longer count as blocked.
 const UNBLOCK_TIME: Duration = Duration::from_secs(3);
+
+/// What a connection to a host goes to.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) enum Target {
+    /// A port on which no application listens. It is always tried first.
+    #[default]
+    ClosedPort,
+    /// Its ready endpoints, if a firewall hides the closed port.
+    Endpoints,
+}
 
 /// The result of connecting to a host that does not answer echo requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -53,7 +66,7 @@ pub(super) enum Connection {
     Answered,
     /// Nothing answered, not even an endpoint that should accept connections from every node.
     EndpointsSilent,
-    /// Nothing answered, but it has no endpoint, so a firewall may be the cause.
+    /// Nothing answered, but no endpoint was tried, so a firewall may be the cause.
     Silent,
     /// This node could not send its SYNs, or not on time.
     Inconclusive,
@@ -114,6 +127,10 @@ pub(super) struct Host {
     /// Whether the result of a connection is awaited.
     is_connecting: bool,
     next_connection_at: Duration,
+    /// The target of the running connection, or of the next.
+    target: Target,
+    /// When its endpoints may be tried again.
+    next_endpoints_at: Duration,
     /// Whether it is up but does not answer echo requests.
     is_blocked: bool,
 }
@@ -185,12 +202,14 @@ impl Host {
         }
     }
 
-    /// Starts or stops watching. Only the knowledge that it answers echo requests, and how fast, outlasts that.
+    /// Starts or stops watching. Only the knowledge that it answers echo requests, and how fast, outlasts that,
+    /// along with the pause of its endpoints.
     pub(super) fn set_watched(&mut self, is_watched: bool) {
         if self.is_watched == is_watched {
             return;
         }
-        let mut fresh = Self { is_watched, rtt: self.rtt, ..Self::default() };
+        let mut fresh =
+            Self { is_watched, rtt: self.rtt, next_endpoints_at: self.next_endpoints_at, ..Self::default() };
         if self.is_expected_to_reply() {
             fresh.state = State::Surveyed;
             // Its last probe counts as a survey. In all other cases, a probe is due at once.
@@ -228,6 +247,7 @@ impl Host {
             self.state = State::Responding { since: now };
         }
         self.connection = None;
+        self.target = Target::ClosedPort;
         self.is_connecting = false;
 
         let was_suspected = self.report.is_some();
@@ -288,10 +308,10 @@ impl Host {
         Some(DueReport::Repetition)
     }
 
-    /// Returns whether to connect to the host now. The caller must then call [`Self::finish_connection`].
+    /// Returns what to connect to now, if anything. The caller must then call [`Self::finish_connection`].
     ///
     /// `is_close` says whether it is one of the first successors. Only those are tried again although nothing answers.
-    pub(super) fn start_connection(&mut self, now: Duration, is_close: bool) -> bool {
+    pub(super) fn start_connection(&mut self, now: Duration, is_close: bool) -> Option<Target> {
         let needs_connection = match self.state {
             State::Unknown => !self.is_awaited(now),
             // It is suspected already, and most silences end sooner.
@@ -299,14 +319,17 @@ impl Host {
             State::Surveyed | State::Responding { .. } => false,
         };
         if !needs_connection || self.is_connecting || now < self.next_connection_at {
-            return false;
+            return None;
         }
         let was_unanswered = self.connection.is_some() && !self.answers_connections();
         if was_unanswered && !is_close {
-            return false;
+            return None;
         }
         self.is_connecting = true;
-        true
+        if self.target == Target::Endpoints {
+            self.next_endpoints_at = now + ENDPOINTS_INTERVAL;
+        }
+        Some(self.target)
     }
 
     /// Records the result of the connection. It is ignored if an echo reply has arrived since the start.
@@ -316,6 +339,13 @@ impl Host {
         }
         self.is_connecting = false;
         let was_up = self.answers_connections();
+        match (std::mem::take(&mut self.target), result) {
+            (Target::ClosedPort, Connection::Silent) => return self.fall_back_to_endpoints(now),
+            // It has no endpoint, so none has to rest.
+            (Target::Endpoints, Connection::Silent) => self.next_endpoints_at = now,
+            (Target::Endpoints, Connection::EndpointsSilent) => self.next_endpoints_at += ENDPOINTS_INTERVAL,
+            _ => {}
+        }
         match result {
             Connection::Inconclusive => {
                 self.next_connection_at = now + RETRY_INTERVAL;
@@ -338,6 +368,20 @@ impl Host {
                 self.next_connection_at = now + SILENT_CONNECT_INTERVAL;
             }
         }
+    }
+
+    /// Follows a silent closed port, which alone means nothing, with the endpoints. If those may not be tried yet, what
+    /// they last showed still holds.
+    fn fall_back_to_endpoints(&mut self, now: Duration) {
+        if now >= self.next_endpoints_at {
+            self.target = Target::Endpoints;
+            return;
+        }
+        // It was up at the last connection, and has answered no echo request since.
+        if self.answers_connections() {
+            self.is_blocked = true;
+        }
+        self.next_connection_at = now + CONNECT_INTERVAL;
     }
 
     /// Returns the interval between probes, given the number of successors that come before this one.

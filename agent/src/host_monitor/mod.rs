@@ -26,7 +26,7 @@ use crate::timer::{Timer, next_beat};
 use crate::view::shared::SharedView;
 use crate::view::subscription::Interest;
 use fairlead_proto::tasks::Tasks;
-use host::Connection;
+use host::{Connection, Target};
 use ring::{Ring, Successor, Tick};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -125,8 +125,8 @@ impl Monitor {
             }
             self.publish_silent(ring.silent_addresses());
             self.report(&tick);
-            for successor in tick.connections {
-                connections.spawn(self.connect(successor));
+            for (successor, target) in tick.connections {
+                connections.spawn(self.connect(successor, target));
             }
 
             let condition = blocked::condition(&ring.blocked());
@@ -157,14 +157,19 @@ impl Monitor {
         });
     }
 
-    /// Looks up the endpoints on the host of `successor`, and returns a future that connects to that host.
-    fn connect(&self, successor: Successor) -> impl Future<Output = FinishedConnection> + use<> {
-        let endpoints = self.shared.with_view(|view| {
-            let services = view.services.values().map(|service| &service.endpoints);
-            blocked::endpoints_at(services, &successor.addresses)
-        });
+    /// Returns a future that connects to the host of `successor`.
+    fn connect(&self, successor: Successor, target: Target) -> impl Future<Output = FinishedConnection> + use<> {
+        let endpoints = match target {
+            Target::ClosedPort => Vec::new(),
+            Target::Endpoints => {
+                self.shared.with_view(|view| blocked::endpoints_at(view.services.values(), &successor.addresses))
+            }
+        };
         async move {
-            let result = blocked::connect(successor.primary, endpoints).await;
+            let result = match target {
+                Target::ClosedPort => blocked::connect_to_closed_port(successor.primary).await,
+                Target::Endpoints => blocked::connect_to_each(endpoints).await,
+            };
             FinishedConnection { successor, result }
         }
     }

@@ -7,7 +7,7 @@
 //! Invariant: the clock advances only by the delays that [`Ring::tick`] asks for. However long the agent is stalled, a
 //! host is suspected only after several probes to it have gone unanswered.
 
-use super::host::{Connection, DueReport, Host, RETRY_INTERVAL};
+use super::host::{Connection, DueReport, Host, RETRY_INTERVAL, Target};
 use crate::failover_timers::host_monitor::{INTERVAL, REPORT_SPACING};
 use fairlead_proto::v1::NodeItem;
 use std::collections::{BTreeMap, BTreeSet};
@@ -75,7 +75,7 @@ pub struct Tick {
     /// The echo requests to send.
     pub probes: Vec<Echo>,
     /// The hosts to connect to. The caller passes each result to [`Ring::finish_connection`].
-    pub connections: Vec<Successor>,
+    pub(super) connections: Vec<(Successor, Target)>,
     /// The suspicions to send to the servers.
     pub suspicions: Vec<Suspicion>,
     /// The nodes whose silence has ended.
@@ -142,9 +142,11 @@ impl Ring {
                     tick.suspicions.push(Suspicion { node, rtt: host.rtt(), is_new });
                 }
                 let is_close = position < WATCHED;
-                if connecting < MAX_CONNECTIONS && host.start_connection(now, is_close) {
+                if connecting < MAX_CONNECTIONS
+                    && let Some(target) = host.start_connection(now, is_close)
+                {
                     connecting += 1;
-                    tick.connections.push(successor.clone());
+                    tick.connections.push((successor.clone(), target));
                 }
                 range.add(host, now);
             }

@@ -1,6 +1,6 @@
 //! Seeded runs of the rings of a whole cluster. What they must report follows from the injected faults.
 
-use super::host::Connection;
+use super::host::{Connection, Target};
 use super::ring::{Echo, Ring, Successor, successors};
 use fairlead_proto::v1::NodeItem;
 use rand::rngs::StdRng;
@@ -31,11 +31,13 @@ impl Host {
     }
 
     /// Returns when a connection ends, and how.
-    fn connect(&self, now: Duration) -> (Duration, Connection) {
-        match self.has_endpoints {
-            _ if self.is_up(now) && (self.has_endpoints || !self.denies_by_default) => (now, Connection::Answered),
-            true => (now + CONNECTION_WINDOW, Connection::EndpointsSilent),
-            false => (now + CONNECTION_WINDOW, Connection::Silent),
+    fn connect(&self, target: Target, now: Duration) -> (Duration, Connection) {
+        match target {
+            Target::ClosedPort if self.is_up(now) && !self.denies_by_default => (now, Connection::Answered),
+            Target::ClosedPort => (now + CONNECTION_WINDOW, Connection::Silent),
+            Target::Endpoints if !self.has_endpoints => (now, Connection::Silent),
+            Target::Endpoints if self.is_up(now) => (now, Connection::Answered),
+            Target::Endpoints => (now + CONNECTION_WINDOW, Connection::EndpointsSilent),
         }
     }
 }
@@ -47,6 +49,8 @@ struct Reports {
     suspicions: usize,
     /// The times at which an agent's condition began and ceased to name it.
     blocked: Vec<Duration>,
+    /// The times at which its endpoints were connected to.
+    endpoint_connections: Vec<Duration>,
 }
 
 struct Cluster {
@@ -79,8 +83,13 @@ impl Cluster {
             let tick = ring.tick(&replies);
             replies = tick.probes;
             replies.retain(|probe| self.hosts[index_of(probe.address)].answers_echo(now));
-            let connect = |successor: Successor| (self.hosts[index_of(successor.primary)].connect(now), successor);
-            connections.extend(tick.connections.into_iter().map(connect));
+            for (successor, target) in tick.connections {
+                let index = index_of(successor.primary);
+                if target == Target::Endpoints {
+                    self.reports[index].endpoint_connections.push(now);
+                }
+                connections.push((self.hosts[index].connect(target, now), successor));
+            }
             assert!(connections.len() <= 16);
             for suspicion in tick.suspicions {
                 let reports = &mut self.reports[suspicion.node.parse::<usize>().unwrap()];
@@ -123,9 +132,12 @@ fn every_dead_host_and_no_other_is_suspected_in_time() {
         let watchers =
             (0..count).filter(|own| hosts[*own].dies_at.is_none() && hosts[(own + 1) % count].dies_at.is_some());
         let has_firewall = hosts.iter().any(|host| host.dies_at.is_some() && host.blocks_echo_from.is_some());
+        let hides_closed_port =
+            |host: &Host| host.dies_at.is_some() && host.blocks_echo_from.is_some() && host.denies_by_default;
         let limit = Duration::from_millis(match (are_new, has_firewall) {
-            (true, _) => 1_400,
-            (false, true) => 4_000,
+            (true, _) => 1_900,
+            (false, true) if hosts.iter().any(hides_closed_port) => 36_000,
+            (false, true) => 4_800,
             (false, false) => 700,
         });
         for own in watchers {
@@ -167,7 +179,23 @@ fn blocked_echo_is_reported_once_and_until_the_host_dies() {
         let mut cluster = Cluster::new(vec![Host::default(), host]);
         cluster.run_agent(0, Duration::ZERO, death * 2);
         let [began, ended] = cluster.reports[1].blocked[..] else { panic!("{:?}", cluster.reports[1]) };
-        assert!((from..from + SECOND * 4).contains(&began) && (death..death + SECOND * 3).contains(&ended));
+        assert!((from..from + SECOND * 5).contains(&began), "{began:?}");
+        let delay = SECOND * if denies_by_default { 35 } else { 3 };
+        assert!((death..death + delay).contains(&ended), "{ended:?}");
+    }
+}
+
+#[test]
+fn endpoints_of_a_host_that_blocks_echo_are_spared() {
+    for denies_by_default in [false, true] {
+        let host =
+            Host { dies_at: None, blocks_echo_from: Some(Duration::ZERO), denies_by_default, has_endpoints: true };
+        let mut cluster = Cluster::new(vec![Host::default(), host]);
+        cluster.run_agent(0, Duration::ZERO, SECOND * 300);
+        let times = &cluster.reports[1].endpoint_connections;
+        assert_eq!(times.is_empty(), !denies_by_default);
+        assert!(times.windows(2).all(|pair| pair[1] > pair[0] + SECOND * 30), "{times:?}");
+        assert_eq!(cluster.reports[1].suspicions, 0);
     }
 }
 
