@@ -26,6 +26,8 @@ pub struct Candidates {
     with_terminating: CandidateAddresses,
     /// Whether the Service's annotation allows ejection.
     is_enabled: bool,
+    /// Whether its annotation forbids SYNs to idle endpoints.
+    forbids_probes: bool,
 }
 
 /// The addresses of a Service's candidates, each with the number of ports and traffic policies that have it.
@@ -39,6 +41,8 @@ struct PortCandidates {
     port: ServicePort,
     cluster: Policy,
     local: Policy,
+    /// This node's endpoints, whether or not the `Local` policy is in use.
+    on_node: Policy,
     /// Whether external traffic uses the `Local` policy.
     is_external_local: bool,
 }
@@ -120,6 +124,7 @@ impl Candidates {
                 port: port.clone(),
                 cluster: policy(uses_cluster, [Tier::Ready, Tier::Fallback]),
                 local: policy(uses_local, [Tier::ReadyOnNode, Tier::FallbackOnNode]),
+                on_node: policy(true, [Tier::ReadyOnNode, Tier::FallbackOnNode]),
                 is_external_local: item.external_local && is_external,
             }
         };
@@ -128,7 +133,8 @@ impl Candidates {
         let addresses = self.recount(&self.addresses, &ports, Policy::chosen);
         let with_ready = self.recount(&self.with_terminating, &ports, |policy| &policy.0[0]);
         let with_terminating = self.recount(&with_ready, &ports, |policy| &policy.0[1]);
-        Self { index, ports, addresses, with_terminating, is_enabled }
+        let forbids_probes = !annotations::allows_probes(&item.annotations);
+        Self { index, ports, addresses, with_terminating, is_enabled, forbids_probes }
     }
 
     /// Returns `counts` after applying the differences between these candidates and `ports`, in one `list` of each
@@ -180,6 +186,19 @@ impl Candidates {
         self.ports.iter().filter(|port| port.is_external_local).flat_map(|port| port.local.0.clone()).collect()
     }
 
+    /// Returns this node's endpoints, in lists that may overlap.
+    #[must_use]
+    pub fn on_node(&self) -> Vec<CandidateAddresses> {
+        let tiers = self.ports.iter().flat_map(|port| &port.on_node.0);
+        tiers.filter(|tier| !tier.is_empty()).cloned().collect()
+    }
+
+    /// Returns whether the Service's annotation allows SYNs to endpoints that have no clients.
+    #[must_use]
+    pub fn allows_probes(&self) -> bool {
+        !self.forbids_probes
+    }
+
     /// Returns whether the Service's annotation allows ejection.
     #[must_use]
     pub fn is_enabled(&self) -> bool {
@@ -202,7 +221,8 @@ impl Candidates {
     #[must_use]
     pub fn selection(&self, failing: &BTreeSet<SocketAddr>) -> Selection {
         let mut selection = Selection::default();
-        for PortCandidates { port, cluster, local, is_external_local } in self.ports.iter().filter(|_| self.is_enabled)
+        for PortCandidates { port, cluster, local, is_external_local, .. } in
+            self.ports.iter().filter(|_| self.is_enabled)
         {
             let (cluster_tier, local_tier) = (cluster.working_tier(failing), local.working_tier(failing));
             let policies = [(cluster, cluster_tier), (local, local_tier)];

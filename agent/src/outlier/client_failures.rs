@@ -1,7 +1,13 @@
 //! What the clients of this node's rules have run into. Pure; callers pass the time.
 
 use fairlead_proto::view::NamespacedName;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+/// How long a failure counts as recent.
+const RECENT: Duration = Duration::from_secs(30);
+/// Maximum number of Services in each set.
+pub(super) const MAX_SERVICES: usize = 1_000;
 
 /// The Services whose clients fail on this node. They are the ones that are worth a probe that reaches an endpoint.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -10,4 +16,24 @@ pub(crate) struct ClientFailures {
     pub(crate) recent: BTreeSet<NamespacedName>,
     /// An endpoint that is still in the rules has answered no client for seconds, although clients keep trying.
     pub(crate) persistent: BTreeSet<NamespacedName>,
+}
+
+/// When each Service last failed a client.
+#[derive(Debug, Default)]
+pub(super) struct RecentFailures(BTreeMap<NamespacedName, Instant>);
+
+impl RecentFailures {
+    pub(super) fn record(&mut self, service: &NamespacedName, now: Instant) {
+        if let Some(failed_at) = self.0.get_mut(service) {
+            *failed_at = now;
+        } else if self.0.len() < MAX_SERVICES {
+            self.0.insert(service.clone(), now);
+        }
+    }
+
+    /// Returns the Services whose failure is still recent, and forgets the others.
+    pub(super) fn services(&mut self, now: Instant) -> BTreeSet<NamespacedName> {
+        self.0.retain(|_, failed_at| now < *failed_at + RECENT);
+        self.0.keys().cloned().collect()
+    }
 }

@@ -7,6 +7,8 @@
 //! An endpoint on this node that refuses needs no witness if it serves external traffic with the `Local` policy. The
 //! address has to move then, also to a node that this one cannot reach.
 //!
+//! With a patience, a suspect that does not refuse gets that much time first, and the confirmation then starts again.
+//!
 //! If the suspect accepts an attempt, the caller drops the confirmation, whatever its stage.
 
 use crate::failover_timers::ejection::{MIN_RESPONSE_TIME, STAGGER};
@@ -24,10 +26,14 @@ const MAX_ATTEMPT_AGE: Duration = Duration::from_millis(500);
 const FINAL_WAIT: Duration = Duration::from_millis(5);
 /// A confirmation without a witness ends after this long.
 const WITNESS_TIMEOUT: Duration = Duration::from_secs(3);
+/// Interval between the attempts during the patience. They notice an endpoint that starts to refuse.
+const PATIENT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The stages of a confirmation, in the order in which it passes them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
+    /// The suspect has not refused, and gets time to recover.
+    Patient { until: Instant },
     /// The first attempts are being made.
     BeforeWitness,
     /// Those have failed or are unanswered, and no other endpoint has accepted since.
@@ -58,6 +64,8 @@ pub(super) struct Confirmation {
     /// Since when a client's SYN has been unanswered, or `None` for an active check.
     pub(super) unanswered_since: Option<Instant>,
     pub(super) started_at: Instant,
+    /// Whether the budget knows that it needs a witness.
+    pub(super) has_paid_for_witness: bool,
     /// Where a witness may be found.
     pub(super) groups: Vec<Group>,
     /// Attempts with a smaller ID started before this confirmation.
@@ -77,17 +85,20 @@ impl Confirmation {
         suspect: SocketAddr,
         unanswered_since: Option<Instant>,
         groups: Vec<Group>,
+        patience: Duration,
         attempts: &mut Attempts,
         now: Instant,
     ) -> Self {
         let first_attempt = attempts.next_id();
         attempts.start(suspect, now);
+        let stage = if patience.is_zero() { Stage::BeforeWitness } else { Stage::Patient { until: now + patience } };
         Self {
+            has_paid_for_witness: false,
             unanswered_since,
             started_at: now,
             groups,
             first_attempt,
-            stage: Stage::BeforeWitness,
+            stage,
             attempts_left: ATTEMPTS - 1,
             next_attempt_at: now + STAGGER,
             waiting_since: now,
@@ -100,7 +111,11 @@ impl Confirmation {
 
     /// Records that the suspect has failed the attempt `id`. `is_external_local` says whether it is on this node and
     /// serves external traffic with the `Local` policy.
-    pub(super) fn on_failure(&mut self, id: AttemptId, reason: Reason, is_external_local: bool) {
+    pub(super) fn on_failure(&mut self, id: AttemptId, reason: Reason, is_external_local: bool, now: Instant) {
+        if matches!(self.stage, Stage::Patient { .. }) && reason == Reason::Refused {
+            self.stage = Stage::BeforeWitness;
+            self.started_at = now;
+        }
         // An error is not a lost packet, so one ends the stage, unless its attempt is older than the stage.
         match self.stage {
             Stage::BeforeWitness if id >= self.first_attempt => {
@@ -142,6 +157,7 @@ impl Confirmation {
     /// Returns when [`Self::advance`] has something to do.
     pub(super) fn due_at(&self, suspect: SocketAddr, detector: &Detector) -> Instant {
         match self.stage {
+            Stage::Patient { until } => until.min(self.waiting_since + PATIENT_INTERVAL),
             Stage::BeforeWitness | Stage::AfterWitness { .. } if self.attempts_left > 0 => self.next_attempt_at,
             // This wait can be short, because its end is no verdict and the attempts stay in flight.
             Stage::BeforeWitness => self.waiting_since + STAGGER,
@@ -158,11 +174,13 @@ impl Confirmation {
         }
     }
 
-    /// Makes the attempt that is due, moves to the next stage, or returns the verdict.
+    /// Makes the attempt that is due, moves to the next stage, or returns the verdict. `has_budget` is asked
+    /// before an attempt that the verdict does not need.
     pub(super) fn advance(
         &mut self,
         suspect: SocketAddr,
         detector: &Detector,
+        has_budget: impl FnOnce() -> bool,
         attempts: &mut Attempts,
         now: Instant,
     ) -> Option<Verdict> {
@@ -170,6 +188,18 @@ impl Confirmation {
             return None;
         }
         match self.stage {
+            Stage::Patient { until } if now < until => {
+                if has_budget() {
+                    attempts.start(suspect, now);
+                }
+                self.waiting_since = now;
+                None
+            }
+            Stage::Patient { .. } => {
+                let groups = std::mem::take(&mut self.groups);
+                *self = Self::start(suspect, self.unanswered_since, groups, Duration::ZERO, attempts, now);
+                None
+            }
             Stage::BeforeWitness | Stage::AfterWitness { .. } if self.attempts_left > 0 => {
                 attempts.start(suspect, now);
                 self.attempts_left -= 1;

@@ -4,6 +4,7 @@
 //! [`Failure`]. A failing endpoint gets *readmission probes* after a *hold time*, until it accepts one.
 
 use crate::failover_timers::ejection::{MAX_SUSPICION_DELAY, MIN_SUSPICION_DELAY};
+use crate::outlier::traffic::Silences;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -33,6 +34,9 @@ const OUTAGE_PROBE_INTERVAL: Duration = Duration::from_millis(250);
 const LONG_OUTAGE_PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// An outage that has lasted this long is probed less often.
 const LONG_OUTAGE: Duration = Duration::from_secs(60);
+/// A failure by silence may be mere overload for this long after it was confirmed. With the confirmation, that spans
+/// three answers of an endpoint that accepts once a second.
+const OVERLOAD_PERIOD: Duration = Duration::from_millis(2_750);
 /// Maximum number of failing endpoints. Further ones are not probed.
 const MAX_FAILING: usize = 1_000;
 /// Maximum number of endpoints with a [`History`]. The least recently probed one is dropped.
@@ -91,6 +95,10 @@ pub(super) struct Failure {
     pub(super) reason: Reason,
     /// When it was confirmed.
     pub(super) since: Instant,
+    /// Whether the endpoint may still turn out to be overloaded, and not dead.
+    pub(super) may_be_overload: bool,
+    /// Whether the endpoint fell silent shortly after an earlier suspicion, as an overloaded one does.
+    pub(super) is_relapse: bool,
     /// When the last attempt to the endpoint started.
     pub(super) probed_at: Instant,
     /// When the next regular readmission probe is due.
@@ -160,12 +168,14 @@ impl Detector {
         }
     }
 
-    /// Returns those of the `unanswered` endpoints that have been silent for too long, the least recently probed first.
-    pub(super) fn suspects(&self, unanswered: &BTreeMap<SocketAddr, Instant>, now: Instant) -> Vec<Suspect> {
+    /// Returns the endpoints with a silence that is too long and has not been examined, the least recently probed
+    /// first.
+    pub(super) fn suspects(&self, silences: &Silences, now: Instant) -> Vec<Suspect> {
         let mut suspects = Vec::new();
-        for (&endpoint, &unanswered_since) in unanswered {
-            if self.may_confirm(endpoint, now) && now >= unanswered_since + self.suspicion_delay(endpoint) {
-                suspects.push(Suspect { endpoint, unanswered_since });
+        for (endpoint, silence) in silences.iter() {
+            let is_overdue = now >= silence.since + self.suspicion_delay(endpoint);
+            if is_overdue && silence.is_unexamined && self.may_confirm(endpoint, now) {
+                suspects.push(Suspect { endpoint, unanswered_since: silence.since });
             }
         }
         // Confirmations have a rate limit, so the suspects take turns. Those that were never probed sort first.
@@ -177,7 +187,7 @@ impl Detector {
     }
 
     /// Returns how long the endpoint may leave a SYN unanswered.
-    fn suspicion_delay(&self, endpoint: SocketAddr) -> Duration {
+    pub(super) fn suspicion_delay(&self, endpoint: SocketAddr) -> Duration {
         (self.rtt(endpoint) * 2).clamp(MIN_SUSPICION_DELAY, MAX_SUSPICION_DELAY)
     }
 
@@ -197,18 +207,14 @@ impl Detector {
         self.touch_history(endpoint, now);
     }
 
-    /// Records that the suspicion about a SYN from `unanswered_since` was not confirmed.
-    pub(super) fn record_false_alarm(&mut self, endpoint: SocketAddr, unanswered_since: Instant, now: Instant) {
+    /// Records that a suspicion was not confirmed.
+    pub(super) fn record_false_alarm(&mut self, endpoint: SocketAddr, now: Instant) {
         let history = self.touch_history(endpoint, now);
         let alarms = &mut history.false_alarms;
         if now >= history.quiet_until + FALSE_ALARM_MEMORY {
             alarms.count = 0;
         }
-        // The kernel keeps reporting one SYN until a client is answered. That must not delay the next real failure.
-        let is_new_syn = unanswered_since > alarms.last_at;
-        if alarms.count == 0 || is_new_syn {
-            alarms.count = alarms.count.saturating_add(1);
-        }
+        alarms.count = alarms.count.saturating_add(1);
         alarms.last_at = now;
         history.quiet_until = now + back_off(FIRST_FALSE_ALARM_PAUSE, MAX_FALSE_ALARM_PAUSE, alarms.count - 1);
     }
@@ -219,6 +225,9 @@ impl Detector {
             return false;
         }
         let history = self.touch_history(endpoint, now);
+        let is_fresh = |streak: Streak| streak.count > 0 && now < streak.last_at + FALSE_ALARM_MEMORY;
+        let may_be_overload = reason == Reason::Timeout;
+        let is_relapse = may_be_overload && (is_fresh(history.false_alarms) || is_fresh(history.failures));
         let has_failed_recently = now < history.failures.last_at + FAILURE_MEMORY;
         let earlier_failures = if has_failed_recently { history.failures.count } else { 0 };
         history.failures = Streak { count: earlier_failures.saturating_add(1), last_at: now };
@@ -230,8 +239,16 @@ impl Detector {
             Reason::Timeout => Some(now + MAX_TIMEOUT_EJECTION),
             Reason::Refused | Reason::Unreachable => None,
         };
-        let failure =
-            Failure { reason, since: now, probed_at: now, next_probe_at: now + hold_time, probes: 0, release_at };
+        let failure = Failure {
+            reason,
+            since: now,
+            may_be_overload,
+            is_relapse,
+            probed_at: now,
+            next_probe_at: now + hold_time,
+            probes: 0,
+            release_at,
+        };
         self.failing.insert(endpoint, failure);
         true
     }
@@ -239,7 +256,7 @@ impl Detector {
     /// Records a completed handshake, and returns whether the endpoint was failing.
     pub(super) fn record_acceptance(&mut self, endpoint: SocketAddr, rtt: Duration, now: Instant) -> bool {
         let was_failing = self.end_failure(endpoint, now);
-        // Active checks visit every endpoint, and most have nothing worth remembering.
+        // Most witnesses and checked endpoints have nothing worth remembering.
         let is_distant = rtt * 2 >= MIN_SUSPICION_DELAY;
         if is_distant || self.histories.contains_key(&endpoint) {
             self.touch_history(endpoint, now).rtt = rtt;
@@ -254,6 +271,19 @@ impl Detector {
         if reason == Reason::Refused && failure.release_at.is_some() {
             failure.release_at = Some(now + MAX_TIMEOUT_EJECTION);
         }
+    }
+
+    /// Returns the failing endpoints that are no longer taken for overloaded, given that no client was answered until
+    /// `unanswered_until`.
+    pub(super) fn rule_out_overload(&mut self, unanswered_until: Instant) -> Vec<SocketAddr> {
+        let mut dead = Vec::new();
+        for (&endpoint, failure) in &mut self.failing {
+            if failure.may_be_overload && unanswered_until >= failure.since + OVERLOAD_PERIOD {
+                failure.may_be_overload = false;
+                dead.push(endpoint);
+            }
+        }
+        dead
     }
 
     /// Ends the failures of the endpoints that have been silent for [`MAX_TIMEOUT_EJECTION`], and returns them.
@@ -316,8 +346,8 @@ impl Detector {
         self.histories.remove(&endpoint);
     }
 
-    /// Returns whether the endpoint was failing.
-    fn end_failure(&mut self, endpoint: SocketAddr, now: Instant) -> bool {
+    /// Ends the failure of an endpoint, and returns whether it had one.
+    pub(super) fn end_failure(&mut self, endpoint: SocketAddr, now: Instant) -> bool {
         if self.failing.remove(&endpoint).is_none() {
             return false;
         }
@@ -392,25 +422,22 @@ mod tests {
     }
 
     #[test]
-    fn only_new_false_alarms_lengthen_the_pause() {
-        let (mut detector, start) = (Detector::default(), Instant::now());
-        let mut now = start;
-        let mut pause = |(idle, is_new): (u64, bool)| {
+    fn false_alarms_lengthen_the_pause() {
+        let mut detector = Detector::default();
+        let mut now = Instant::now();
+        let mut pause = |idle: u64| {
             now += Duration::from_secs(idle);
-            detector.record_false_alarm(endpoint(1), if is_new { now } else { start }, now);
+            detector.record_false_alarm(endpoint(1), now);
             wait(&mut now, |now| detector.may_confirm(endpoint(1), now))
         };
-        assert_eq!([(0, false); 3].map(&mut pause), [250; 3]);
-        assert_eq!([(0, true); 4].map(&mut pause), [500, 1_000, 2_000, 2_000]);
-        assert_eq!(pause((10, true)), 250);
+        assert_eq!([0; 5].map(&mut pause), [250, 500, 1_000, 2_000, 2_000]);
+        assert_eq!(pause(10), 250);
     }
 
     #[test]
     fn distant_endpoint_gets_more_time() {
         let (mut detector, start) = (Detector::default(), Instant::now());
-        let delay = |detector: &Detector| {
-            wait(&mut start.clone(), |now| !detector.suspects(&[(endpoint(1), start)].into(), now).is_empty())
-        };
+        let delay = |detector: &Detector| detector.suspicion_delay(endpoint(1)).as_millis();
         assert_eq!(delay(&detector), 100);
         detector.record_acceptance(endpoint(1), Duration::from_millis(200), start);
         assert_eq!(delay(&detector), 400);

@@ -50,7 +50,7 @@ impl Ejections {
     }
 
     /// Follows the Services with `externalTrafficPolicy: Local` for which, on some port and in some family, every
-    /// endpoint on this node is failing.
+    /// endpoint on this node refuses connections or has been silent for seconds.
     pub(crate) fn failing_locally(&self) -> watch::Receiver<BTreeSet<NamespacedName>> {
         self.0.failing_locally.subscribe()
     }
@@ -137,6 +137,14 @@ impl Ejections {
         unreported.extend(changes);
         let excess = unreported.len().saturating_sub(MAX_UNREPORTED);
         unreported.drain(..excess);
+    }
+
+    /// Updates [`Self::client_failures`], and wakes its receivers only if that changes it.
+    pub(super) fn publish_client_failures(&self, failures: ClientFailures) {
+        let has_changed = *self.0.client_failures.borrow() != failures;
+        if has_changed {
+            self.0.client_failures.send_replace(failures);
+        }
     }
 
     /// Waits until an ejection has started or ended in the kernel. Cancel safe.

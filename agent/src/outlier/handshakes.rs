@@ -5,6 +5,12 @@
 //! element for every connection would be slow, so SYNs are ignored while the endpoint is in the short-lived set
 //! `answered`.
 //!
+//! Two more sets show how long clients keep trying, and whether a port is in use at all. `retried` has the time of an
+//! endpoint's latest unanswered SYN, from the second on, and `used` that of its latest SYN-ACK.
+//!
+//! A SYN counts before this node's firewalls, and a forwarded SYN-ACK after them, so a node that drops either sees its
+//! clients fail. The SYNs of path probes do not count.
+//!
 //! Invariant: the table changes no packet and no verdict.
 
 use crate::failover_timers::ejection::UNANSWERED_TIMEOUT;
@@ -12,6 +18,8 @@ use crate::kernel::KernelError;
 use crate::kernel::keeper::{Inventory, Set, Table, TableChain, TableKeeper, match_service_flow};
 use crate::kernel::linux::NftSocket;
 use crate::kernel::linux::wire::parse_address;
+use crate::outlier::readings::{RETRIED_TIMEOUT, USED_TIMEOUT};
+use crate::packet::tcp::PROBE_WINDOW;
 use crate::plan::Family;
 use crate::plan::host::OUTLIER_TABLE;
 use crate::plan::nftables::set::family_name;
@@ -20,13 +28,29 @@ use std::time::Duration;
 
 /// How long SYNs are ignored after a SYN-ACK.
 const ANSWERED_TIMEOUT: Duration = Duration::from_millis(50);
-/// Sizes of the two sets. Removed elements count until the kernel collects them, once a second.
+/// Sizes of the sets. Removed elements count until the kernel collects them, once a second.
 const MAX_UNANSWERED: u32 = 8_192;
 const MAX_ANSWERED: u32 = 65_535;
 /// A priority at which every packet passes after its endpoint was selected. The modes with NAT select it at -100.
 const AFTER_DESTINATION_NAT: i32 = -80;
 /// The same for IPVS, which selects it late in the input and output hooks.
 const AFTER_IPVS: i32 = 110;
+/// A priority that is later than those of firewalls.
+const AFTER_FIREWALLS: i32 = 30_000;
+
+/// A set of endpoints whose elements expire.
+#[derive(Clone, Copy)]
+pub(super) struct TimedSet {
+    name: &'static str,
+    size: u32,
+    timeout: Duration,
+}
+
+pub(super) const UNANSWERED: TimedSet =
+    TimedSet { name: "unanswered", size: MAX_UNANSWERED, timeout: UNANSWERED_TIMEOUT };
+pub(super) const RETRIED: TimedSet = TimedSet { name: "retried", size: MAX_UNANSWERED, timeout: RETRIED_TIMEOUT };
+pub(super) const USED: TimedSet = TimedSet { name: "used", size: MAX_ANSWERED, timeout: USED_TIMEOUT };
+const ANSWERED: TimedSet = TimedSet { name: "answered", size: MAX_ANSWERED, timeout: ANSWERED_TIMEOUT };
 
 /// The table of one family, in the network namespace of the calling thread.
 pub(super) struct HandshakeTable {
@@ -56,51 +80,71 @@ impl HandshakeTable {
         self.socket.is_some()
     }
 
-    /// Returns the endpoints that have answered no SYN since they were sent one, and how long ago that was.
+    /// Returns the endpoints in a set, and how long ago each was recorded.
     ///
     /// If the table cannot be read, it has none, and counts as not installed until the next [`Self::sync`].
-    pub fn unanswered(&mut self) -> Vec<(SocketAddr, Duration)> {
+    pub fn read(&mut self, set: TimedSet) -> Vec<(SocketAddr, Duration)> {
         let Some(socket) = &mut self.socket else { return Vec::new() };
-        let Ok(elements) = socket.dump_expiring(self.family, OUTLIER_TABLE, "unanswered") else {
+        let Ok(elements) = socket.dump_expiring(self.family, OUTLIER_TABLE, set.name) else {
             // A firewall has probably flushed the ruleset. If the cause persists, the next installation reports it.
             self.socket = None;
             return Vec::new();
         };
-        let mut unanswered = Vec::new();
+        let mut endpoints = Vec::new();
         for (key, remaining_lifetime) in elements {
-            let silence = UNANSWERED_TIMEOUT.saturating_sub(remaining_lifetime);
-            unanswered.extend(parse_key(&key).map(|endpoint| (endpoint, silence)));
+            let age = set.timeout.saturating_sub(remaining_lifetime);
+            endpoints.extend(parse_key(&key).map(|endpoint| (endpoint, age)));
         }
-        unanswered
+        endpoints
     }
 }
 
 fn plan(family: Family, is_ipvs: bool) -> Table {
     let address_type = if family == Family::V4 { "ipv4_addr" } else { "ipv6_addr" };
-    let set = |name: &str, size: u32, timeout: Duration| {
+    let declare = |TimedSet { name, size, timeout }| {
         let milliseconds = timeout.as_millis();
         let key = format!("type {address_type} . inet_service;");
         Set::dynamic(name, &format!("{key} size {size}; flags dynamic,timeout; timeout {milliseconds}ms;"))
     };
-    let sets =
-        vec![set("unanswered", MAX_UNANSWERED, UNANSWERED_TIMEOUT), set("answered", MAX_ANSWERED, ANSWERED_TIMEOUT)];
+    let sets = [UNANSWERED, RETRIED, ANSWERED, USED].map(declare).into();
 
     // Conntrack knows the endpoint in both directions, whether or not the packet has been translated yet.
     let endpoint = format!("ct reply {} saddr . ct reply proto-src", family_name(family));
-    let record_handshake = vec![
-        format!("meta l4proto tcp ct direction original {endpoint} != @answered add @unanswered {{ {endpoint} }}"),
-        format!("meta l4proto tcp ct direction reply delete @unanswered {{ {endpoint} }}"),
-        format!("meta l4proto tcp ct direction reply update @answered {{ {endpoint} }}"),
+    let record_syn = vec![
+        format!("meta l4proto tcp {endpoint} @retried update @retried {{ {endpoint} }}"),
+        format!("meta l4proto tcp {endpoint} @unanswered update @retried {{ {endpoint} }}"),
+        format!("meta l4proto tcp add @unanswered {{ {endpoint} }}"),
     ];
-    let mut chains = vec![TableChain::regular("handshake", record_handshake)];
+    let record_answer = vec![
+        format!("meta l4proto tcp delete @unanswered {{ {endpoint} }}"),
+        format!("meta l4proto tcp delete @retried {{ {endpoint} }}"),
+        format!("meta l4proto tcp update @answered {{ {endpoint} }}"),
+        format!("meta l4proto tcp update @used {{ {endpoint} }}"),
+    ];
+    let mut classify =
+        vec![format!("ct direction original tcp window != {PROBE_WINDOW} {endpoint} != @answered goto client-syn")];
+    if !is_ipvs {
+        // A SYN-ACK that has arrived for another host is left to the forward hook.
+        classify.push("ct direction reply meta iif != 0 fib daddr type != local return".to_owned());
+    }
+    classify.push("ct direction reply goto answer".to_owned());
+    let mut chains = vec![
+        TableChain::regular("client-syn", record_syn),
+        TableChain::regular("answer", record_answer),
+        TableChain::regular("handshake", classify),
+    ];
 
-    // Every packet passes this rule, so the cheapest test comes first. A connection is assured after its handshake.
-    let select =
-        format!("ct status & assured != assured tcp flags & syn == syn {} jump handshake", match_service_flow());
+    // Every packet passes this match, so the cheapest test comes first. A connection is assured after its handshake.
+    let is_handshake = format!("ct status & assured != assured tcp flags & syn == syn {}", match_service_flow());
     let hooks = if is_ipvs { ["input", "postrouting"] } else { ["prerouting", "output"] };
     let priority = if is_ipvs { AFTER_IPVS } else { AFTER_DESTINATION_NAT };
     for hook in hooks {
-        chains.push(TableChain::base(hook, &format!("filter hook {hook}"), priority, vec![select.clone()]));
+        let rules = vec![format!("{is_handshake} jump handshake")];
+        chains.push(TableChain::base(hook, &format!("filter hook {hook}"), priority, rules));
+    }
+    if !is_ipvs {
+        let rules = vec![format!("{is_handshake} ct direction reply jump answer")];
+        chains.push(TableChain::base("forward", "filter hook forward", AFTER_FIREWALLS, rules));
     }
     Table { sets, chains }
 }

@@ -1,18 +1,16 @@
 //! Maps Services to the TCP endpoints that they can choose from, and back. Pure.
 //!
-//! An endpoint is watched if a Service that could eject it has it.
+//! An endpoint is watched if a Service that could eject it has it. The others are only observed.
 
 use crate::plan::Family;
 use crate::plan::ejection::CandidateAddresses;
 use fairlead_proto::view::NamespacedName;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 
-/// Sorts before every endpoint, because IPv4 addresses come first.
-const BEFORE_ALL: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
-/// Sorts between the IPv4 and the IPv6 endpoints.
-const BEFORE_IPV6: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0);
+/// Maximum number of an endpoint's ports on which its clients are counted.
+const MAX_PORTS: usize = 8;
 
 /// Names the endpoints of one port of a Service in one family. They can replace each other.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -61,9 +59,11 @@ pub(super) struct EndpointIndex {
     services: BTreeMap<Arc<NamespacedName>, Entry>,
     /// The reverse of each Service's [`Entry::watched`].
     watched: BTreeSet<Watch>,
+    /// The reverse of each Service's [`Entry::all`].
+    all: BTreeSet<Watch>,
 }
 
-/// An endpoint, and one Service for which it is watched. The derived order keeps those of an endpoint together.
+/// An endpoint, and one Service that has it. The derived order keeps those of an endpoint together.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct Watch {
     endpoint: SocketAddr,
@@ -75,10 +75,16 @@ struct Watch {
 pub(super) struct Entry {
     /// The endpoints that the traffic policies choose from while none fails.
     pub(super) chosen: CandidateAddresses,
-    /// Those and the terminating ones, or none if the Service ejects nothing.
+    /// Those and the terminating ones.
+    pub(super) all: CandidateAddresses,
+    /// The same, or none if the Service ejects nothing.
     pub(super) watched: CandidateAddresses,
-    /// The watched endpoints of each port and family.
+    /// The endpoints of each port and family.
     pub(super) groups: Vec<Members>,
+    /// This node's endpoints.
+    pub(super) on_node: Vec<CandidateAddresses>,
+    /// Whether the Service's annotation allows SYNs to idle endpoints.
+    pub(super) allows_probes: bool,
     /// This node's endpoints, if they alone get its external traffic.
     pub(super) external_local: Vec<CandidateAddresses>,
 }
@@ -109,6 +115,14 @@ impl EndpointIndex {
             }
             if change.new.is_none() {
                 changes.departed.push(*change.key);
+            }
+        }
+        for change in new.all.diff(&old.all) {
+            let watch = Watch { endpoint: *change.key, service: service.clone() };
+            if change.new.is_some() {
+                self.all.insert(watch);
+            } else {
+                self.all.remove(&watch);
             }
         }
         for change in new.watched.diff(&old.watched) {
@@ -150,7 +164,33 @@ impl EndpointIndex {
 
     /// Returns the groups in which `endpoint` is watched.
     pub(super) fn groups_of(&self, endpoint: SocketAddr) -> impl Iterator<Item = Group> {
-        self.watches_of(endpoint).flat_map(move |watch| self.groups_in_service(watch))
+        watches_of(&self.watched, endpoint).flat_map(move |watch| self.groups_in_service(watch))
+    }
+
+    /// Returns the first of the groups that have `endpoint`, whether or not it is watched in them.
+    pub(super) fn ports_of(&self, endpoint: SocketAddr) -> impl Iterator<Item = Group> {
+        watches_of(&self.all, endpoint).flat_map(move |watch| self.groups_in_service(watch)).take(MAX_PORTS)
+    }
+
+    /// Returns the Services that have `endpoint`, whether or not it is watched for them.
+    pub(super) fn users_of(&self, endpoint: SocketAddr) -> impl Iterator<Item = &NamespacedName> {
+        watches_of(&self.all, endpoint).map(|watch| watch.service.as_ref())
+    }
+
+    /// Returns whether one of the endpoint's Services allows SYNs to it while it is idle.
+    pub(super) fn allows_probes(&self, endpoint: SocketAddr) -> bool {
+        self.users_of(endpoint).filter_map(|name| self.services.get(name)).any(|entry| entry.allows_probes)
+    }
+
+    pub(super) fn is_on_node(&self, endpoint: SocketAddr) -> bool {
+        let entries = self.users_of(endpoint).filter_map(|name| self.services.get(name));
+        entries.flat_map(|entry| &entry.on_node).any(|on_node| on_node.contains_key(&endpoint))
+    }
+
+    /// Returns the endpoints for which [`Self::is_external_local`] holds. One may appear twice.
+    pub(super) fn external_local(&self) -> impl Iterator<Item = SocketAddr> {
+        let lists = self.services.values().flat_map(|entry| &entry.external_local);
+        lists.flat_map(|list| list.keys().copied())
     }
 
     /// Returns the groups of the watch's Service that have its endpoint.
@@ -167,7 +207,7 @@ impl EndpointIndex {
 
     /// Returns the Services for which `endpoint` is watched.
     pub(super) fn services_of(&self, endpoint: SocketAddr) -> impl Iterator<Item = &NamespacedName> {
-        self.watches_of(endpoint).map(|watch| watch.service.as_ref())
+        watches_of(&self.watched, endpoint).map(|watch| watch.service.as_ref())
     }
 
     /// Returns whether this node needs the endpoint to serve an external address with the `Local` policy.
@@ -182,23 +222,17 @@ impl EndpointIndex {
     }
 
     pub(super) fn is_watched(&self, endpoint: SocketAddr) -> bool {
-        self.watches_of(endpoint).next().is_some()
+        watches_of(&self.watched, endpoint).next().is_some()
     }
 
-    /// Returns the first watched endpoint after `previous` in address order, or the first of all for `None`.
-    pub(super) fn next_watched(&self, previous: Option<SocketAddr>) -> Option<SocketAddr> {
-        let start = previous.unwrap_or(BEFORE_ALL);
-        let next = self.watches_from(start).find(|watch| watch.endpoint != start)?;
-        Some(next.endpoint)
-    }
-
-    /// Returns the families that have a watched endpoint.
+    /// Returns the families that have an endpoint.
     pub(super) fn families(&self) -> Vec<Family> {
         let mut families = Vec::new();
-        if self.next_watched(None).is_some_and(|first| first.is_ipv4()) {
+        // IPv4 addresses sort first.
+        if self.all.first().is_some_and(|first| first.endpoint.is_ipv4()) {
             families.push(Family::V4);
         }
-        if self.next_watched(Some(BEFORE_IPV6)).is_some() {
+        if self.all.last().is_some_and(|last| last.endpoint.is_ipv6()) {
             families.push(Family::V6);
         }
         families
@@ -215,17 +249,13 @@ impl EndpointIndex {
         let entry = self.services.get(&group.service)?;
         entry.groups.get(group.position)
     }
+}
 
-    fn watches_of(&self, endpoint: SocketAddr) -> impl Iterator<Item = &Watch> {
-        self.watches_from(endpoint).take_while(move |watch| watch.endpoint == endpoint)
-    }
-
-    /// Returns the watches of `start` and of all later endpoints.
-    fn watches_from(&self, start: SocketAddr) -> impl Iterator<Item = &Watch> {
-        // The empty name sorts before that of every Service.
-        let first = Watch { endpoint: start, service: Arc::new(NamespacedName::new("", "")) };
-        self.watched.range(first..)
-    }
+/// Returns those of the `watches` that are about `endpoint`.
+fn watches_of(watches: &BTreeSet<Watch>, endpoint: SocketAddr) -> impl Iterator<Item = &Watch> {
+    // The empty name sorts before that of every Service.
+    let first = Watch { endpoint, service: Arc::new(NamespacedName::new("", "")) };
+    watches.range(first..).take_while(move |watch| watch.endpoint == endpoint)
 }
 
 #[cfg(test)]
@@ -242,7 +272,7 @@ mod tests {
 
     fn entry(texts: &[&str], is_watched: bool) -> Entry {
         let watched = candidates(if is_watched { texts } else { &[] });
-        Entry { chosen: candidates(texts), watched, ..Entry::default() }
+        Entry { chosen: candidates(texts), all: candidates(texts), watched, ..Entry::default() }
     }
 
     #[test]
@@ -254,15 +284,13 @@ mod tests {
         assert_eq!(index.families(), [Family::V4]);
         index.update(&b, entry(&[two, six], true));
         assert_eq!(index.families(), Family::ALL);
-        let all: Vec<_> = std::iter::successors(index.next_watched(None), |at| index.next_watched(Some(*at))).collect();
-        assert_eq!(all, addresses::<Vec<_>>(&[one, two, six]));
         let removed = index.update(&a, entry(&[one], false));
         assert_eq!(removed, Changes { arrived: Vec::new(), departed: addresses(&[two]), unwatched: addresses(&[one]) });
         assert_eq!(index.update(&b, entry(&[six], true)).unwatched, addresses::<Vec<_>>(&[two]));
-        assert_eq!(index.families(), [Family::V6]);
         index.update(&a, entry(&[], false));
+        assert_eq!(index.families(), [Family::V6]);
         index.update(&b, entry(&[], false));
-        assert!(index.services.is_empty() && index.watched.is_empty());
+        assert!(index.services.is_empty() && index.watched.is_empty() && index.all.is_empty());
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Local outlier ejection: stops choosing an endpoint that fails on this node, without waiting for the servers.
 //!
-//! 1. The kernel records the endpoints that leave a SYN unanswered (`handshakes`, `signal`). Where it cannot, endpoints
-//!    are checked in turn (`active`).
+//! 1. The kernel records the endpoints that leave a SYN unanswered (`handshakes`, `signal`, `readings`). Where it cannot,
+//!    conntrack shows them (`survey`, `active`). Either way the result is `traffic`.
 //! 2. The agent connects to a suspect itself (`confirmation`), and to other endpoints until one accepts (`search`).
 //!    `prober` runs both, and `detector` remembers which endpoints are failing.
 //! 3. The reconciler leaves those out of the rules, as [`crate::plan::ejection`] selects. [`Ejections`] is the state
@@ -11,10 +11,12 @@
 //! Invariants:
 //! - An ejection is desired state. Only the reconciler changes the data plane's rules.
 //! - Ejections are kept in memory only. A restarted agent serves every endpoint of its view again.
-//! - The number of probes per second has a fixed limit.
+//! - The number of probes per second has a fixed limit, and the `budget` of each endpoint follows its clients.
+//! - No probe completes a handshake.
 
 mod active;
 mod attempts;
+mod budget;
 mod client_failures;
 mod confirmation;
 mod detector;
@@ -24,13 +26,16 @@ mod index;
 mod probe;
 mod prober;
 mod rate;
+mod readings;
 mod rescue;
 mod search;
 mod signal;
 #[cfg(test)]
 mod simulation;
 mod state;
+mod survey;
 mod task;
+mod traffic;
 
 pub(crate) use client_failures::ClientFailures;
 pub use ejections::Ejections;

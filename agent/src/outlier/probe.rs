@@ -1,29 +1,20 @@
-//! One connection attempt from the agent to an endpoint. It sends no data.
+//! One connection attempt from the agent to an endpoint. It never completes the handshake.
 
 use crate::outlier::detector::{Outcome, Reason};
+use fairlead_proto::half_open;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::time::Instant;
-use tokio::net::TcpStream;
 
-/// Connects and closes the connection. The caller sets the deadline, by dropping the future.
+/// Sends a SYN and waits for the response. The caller sets the deadline, by dropping the future.
 pub(super) async fn connect(endpoint: SocketAddr) -> Outcome {
     let started = Instant::now();
-    match TcpStream::connect(endpoint).await {
-        Ok(stream) => {
-            // A connection to a free local port can get that port as its source, and then reaches itself.
-            let has_reached_itself = stream.local_addr().is_ok_and(|local| local == endpoint);
-            if has_reached_itself {
-                return Outcome::Failed(Reason::Refused);
-            }
-            Outcome::Accepted(started.elapsed())
-        }
-        Err(error) => match error.kind() {
-            // Only an endpoint that has completed the handshake can reset the connection.
-            ErrorKind::ConnectionReset => Outcome::Accepted(started.elapsed()),
-            ErrorKind::ConnectionRefused => Outcome::Failed(Reason::Refused),
-            ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable => Outcome::Failed(Reason::Unreachable),
-            _ => Outcome::Inconclusive,
-        },
+    let Err(error) = half_open::probe(endpoint).await else {
+        return Outcome::Accepted(started.elapsed());
+    };
+    match error.kind() {
+        ErrorKind::ConnectionRefused => Outcome::Failed(Reason::Refused),
+        ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable => Outcome::Failed(Reason::Unreachable),
+        _ => Outcome::Inconclusive,
     }
 }

@@ -8,6 +8,7 @@
 
 use crate::failover_timers::ejection::STAGGER;
 use crate::outlier::attempts::Attempts;
+use crate::outlier::budget::Budget;
 use crate::outlier::detector::{Detector, outage_probe_interval};
 use crate::outlier::index::{EndpointIndex, Group};
 use crate::outlier::rate::RateLimit;
@@ -72,8 +73,15 @@ struct Drawbacks {
 pub(super) struct Endpoints<'a> {
     pub(super) index: &'a EndpointIndex,
     pub(super) detector: &'a mut Detector,
+    pub(super) budget: &'a Budget,
     /// Returns whether an endpoint is being confirmed.
     pub(super) is_suspect: &'a dyn Fn(SocketAddr) -> bool,
+}
+
+impl Endpoints<'_> {
+    fn may_try(&self, endpoint: SocketAddr, now: Instant) -> bool {
+        self.budget.allows(self.index, self.detector, endpoint, now)
+    }
 }
 
 /// The searches of all Services.
@@ -142,7 +150,8 @@ impl Searches {
     ) {
         let Some(search) = self.searches.get_mut(due.group) else { return };
         let wanted: Vec<SocketAddr> = if due.has_started {
-            endpoints.index.in_turn(due.group, search.cursor).take(BATCH).collect()
+            let examined = endpoints.index.in_turn(due.group, search.cursor).take(MAX_EXAMINED);
+            examined.filter(|endpoint| endpoints.may_try(*endpoint, now)).take(BATCH).collect()
         } else {
             search.likely_witnesses(due.group, due.suspect, endpoints, now)
         };
@@ -182,7 +191,7 @@ impl Search {
         endpoints: &Endpoints<'_>,
         now: Instant,
     ) -> Vec<SocketAddr> {
-        let Endpoints { index, detector, is_suspect } = endpoints;
+        let Endpoints { index, detector, is_suspect, .. } = endpoints;
         let mut examined: Vec<SocketAddr> = index.in_turn(group, Some(suspect)).take(MAX_EXAMINED).collect();
         // In a large group, the last witness may not be among those. It may also have left the group.
         if let Some(witness) = self.witness
@@ -190,6 +199,8 @@ impl Search {
         {
             examined.push(witness);
         }
+
+        examined.retain(|endpoint| endpoints.may_try(*endpoint, now));
 
         let mut in_service = Vec::new();
         let mut failing = Vec::new();

@@ -1,7 +1,9 @@
 //! The passive signal: keeps the kernel's handshake tables installed, and reads which endpoints do not answer.
 
 use crate::kernel::keeper::Inventory;
-use crate::outlier::handshakes::HandshakeTable;
+use crate::outlier::handshakes::{HandshakeTable, RETRIED, TimedSet, UNANSWERED, USED};
+use crate::outlier::readings::{Reading, Readings, Times};
+use crate::outlier::traffic::Traffic;
 use crate::plan::Family;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -9,6 +11,8 @@ use std::time::{Duration, Instant};
 
 /// A reading is followed by this pause for each endpoint in it. That matters only while thousands do not answer.
 const PAUSE_PER_ENDPOINT: Duration = Duration::from_micros(100);
+/// Interval between readings of the endpoints that answer, while those matter. The same pause is added to it.
+const ANSWERS_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between checks that nobody has removed a table's rules, and the minimum between two installations.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Longest delay before a failed installation is retried.
@@ -19,13 +23,13 @@ pub(super) struct Signal {
     is_ipvs: bool,
     inventory: Inventory,
     families: BTreeMap<Family, FamilySignal>,
-    /// Since when each endpoint has left a SYN unanswered, as of the last reading.
-    unanswered: BTreeMap<SocketAddr, Instant>,
     next_read_at: Instant,
+    next_answers_at: Instant,
 }
 
 struct FamilySignal {
     table: HandshakeTable,
+    readings: Readings,
     next_check_at: Instant,
     /// The number of installations in a row that failed.
     failures: u32,
@@ -37,23 +41,26 @@ impl Signal {
             is_ipvs,
             inventory,
             families: BTreeMap::new(),
-            unanswered: BTreeMap::new(),
+            next_answers_at: Instant::now(),
             next_read_at: Instant::now(),
         }
     }
 
-    /// Reads the tables of the `watched` families, and installs those that are missing. Blocks. Returns `false`, and
+    /// Reads the tables of the `watched` families, and installs those that are missing. Blocks. Returns `None`, and
     /// does nothing, during the pause after a reading.
-    pub(super) fn refresh(&mut self, watched: &[Family]) -> bool {
+    ///
+    /// Without `wants_answers`, the only answers in the result are those that end a silence.
+    pub(super) fn refresh(&mut self, watched: &[Family], wants_answers: bool) -> Option<Traffic> {
         let now = Instant::now();
         if now < self.next_read_at {
-            return false;
+            return None;
         }
         // A table outlasts its family's last Service, but is not installed again if it is lost then.
         self.families.retain(|family, signal| watched.contains(family) || signal.table.is_installed());
         for &family in watched {
             self.families.entry(family).or_insert_with(|| FamilySignal {
                 table: HandshakeTable::new(&self.inventory, family, self.is_ipvs),
+                readings: Readings::default(),
                 next_check_at: now,
                 failures: 0,
             });
@@ -62,18 +69,23 @@ impl Signal {
             signal.maintain(*family, now);
         }
 
-        self.unanswered.clear();
-        let read_at = Instant::now();
+        let reads_answers = wants_answers && now >= self.next_answers_at;
+        let mut traffic = Traffic::default();
+        let mut unanswered = 0;
         for signal in self.families.values_mut() {
-            for (endpoint, silence) in signal.table.unanswered() {
-                if let Some(since) = read_at.checked_sub(silence) {
-                    self.unanswered.insert(endpoint, since);
-                }
+            signal.read(reads_answers, &mut traffic);
+            unanswered += signal.readings.count_unanswered();
+        }
+        let pause = |endpoints: usize| PAUSE_PER_ENDPOINT * u32::try_from(endpoints).unwrap_or(0);
+        self.next_read_at = Instant::now() + pause(unanswered);
+        if reads_answers {
+            self.next_answers_at = now + ANSWERS_INTERVAL + pause(traffic.answered.len());
+            // Otherwise the surveys tell when the answers are complete.
+            if self.unavailable_families().is_empty() {
+                traffic.complete_until = Some(now);
             }
         }
-        let endpoints = u32::try_from(self.unanswered.len()).unwrap_or(0);
-        self.next_read_at = read_at + PAUSE_PER_ENDPOINT * endpoints;
-        true
+        Some(traffic)
     }
 
     /// Returns the end of the pause after the last reading.
@@ -91,18 +103,36 @@ impl Signal {
         self.families.iter().filter(|(_, signal)| signal.failures > 0).map(|(family, _)| *family).collect()
     }
 
-    /// Returns since when each endpoint has left a SYN unanswered, as of the last reading.
-    pub(super) fn unanswered(&self) -> &BTreeMap<SocketAddr, Instant> {
-        &self.unanswered
-    }
-
     /// Returns since when `endpoint` has left a SYN unanswered, if it has.
     pub(super) fn unanswered_since(&self, endpoint: SocketAddr) -> Option<Instant> {
-        self.unanswered.get(&endpoint).copied()
+        self.families.get(&Family::from_ip(endpoint.ip()))?.readings.unanswered_since(endpoint)
     }
 }
 
 impl FamilySignal {
+    /// Reads the sets, and adds what is new in them to `traffic`.
+    fn read(&mut self, reads_answers: bool, traffic: &mut Traffic) {
+        let started = Instant::now();
+        let used = reads_answers.then(|| self.read_set(USED));
+        let unanswered = self.read_set(UNANSWERED);
+        // An endpoint enters this set only while it is in the other.
+        let may_have_retries = !unanswered.is_empty() || self.readings.count_unanswered() > 0;
+        let retried = if may_have_retries { self.read_set(RETRIED) } else { Times::new() };
+        if !self.table.is_installed() {
+            // Elements that were lost with their table are no answers.
+            self.readings = Readings::default();
+            return;
+        }
+        let at = Instant::now();
+        self.readings.advance(Reading { unanswered, retried, used, at, took: at - started }, traffic);
+    }
+
+    fn read_set(&mut self, set: TimedSet) -> Times {
+        let ages = self.table.read(set);
+        let now = Instant::now();
+        ages.into_iter().filter_map(|(endpoint, age)| Some((endpoint, now.checked_sub(age)?))).collect()
+    }
+
     /// Installs or repairs the table if that is due. The delay doubles with each failure.
     fn maintain(&mut self, family: Family, now: Instant) {
         if now < self.next_check_at {

@@ -5,6 +5,8 @@
 //!
 //! Invariant: an ejection is listed, reported and rescued only after the kernel has accepted it.
 
+use crate::outlier::active::{ActiveChecks, Check};
+use crate::outlier::client_failures::{ClientFailures, MAX_SERVICES, RecentFailures};
 use crate::outlier::detector::Reason;
 use crate::outlier::index::{EndpointIndex, Entry, Members};
 use crate::outlier::prober::{Observations, Prober, Step};
@@ -49,13 +51,15 @@ pub(super) struct State {
     pub(super) index: EndpointIndex,
     pub(super) prober: Prober,
     pub(super) rescues: Rescues,
+    pub(super) checks: ActiveChecks,
+    recent_failures: RecentFailures,
     /// The Services with an endpoint that has started or stopped failing since they were planned.
     pub(super) outdated: BTreeSet<NamespacedName>,
-    /// The families that had watched endpoints when the kernel was last in sync.
+    /// The families that had endpoints when the kernel was last in sync.
     pub(super) families: Vec<Family>,
     /// The name of this node, once a Service has been planned.
     pub(super) node_name: String,
-    /// The Services whose external traffic can reach only failing endpoints on this node, on some port.
+    /// The Services whose external traffic can reach only dead endpoints on this node, on some port.
     pub(super) failing_locally: BTreeSet<NamespacedName>,
     /// The failing endpoints for which a traffic policy has no ready replacement.
     missed: BTreeMap<NamespacedName, Vec<SocketAddr>>,
@@ -91,12 +95,18 @@ impl State {
             all.keys().copied().filter(|endpoint| detector.failure(*endpoint).is_some()).collect()
         };
 
-        let mut entry = Entry { chosen: candidates.addresses().clone(), ..Entry::default() };
+        let mut entry = Entry {
+            chosen: candidates.addresses().clone(),
+            all: all.clone(),
+            groups: candidates.alternatives().into_iter().map(Members::from).collect(),
+            on_node: candidates.on_node(),
+            allows_probes: candidates.allows_probes(),
+            ..Entry::default()
+        };
         // A failure is remembered while its endpoint is the only one, since the others may return.
         let has_failure_to_remember = candidates.is_enabled() && !failing.is_empty();
         if candidates.allow_ejection() || has_failure_to_remember {
             entry.watched = all.clone();
-            entry.groups = candidates.alternatives().into_iter().map(Members::from).collect();
             entry.external_local = candidates.external_local();
         }
         let departed = self.update_index(name, entry);
@@ -117,7 +127,7 @@ impl State {
         let changes = self.index.update(name, entry);
         // A failing endpoint that the servers have marked as ready again may have recovered.
         for &endpoint in &changes.arrived {
-            self.prober.detector.probe_soon(endpoint);
+            self.prober.probe_soon(endpoint);
         }
         for &endpoint in &changes.unwatched {
             self.prober.forget(endpoint);
@@ -133,7 +143,7 @@ impl State {
     /// Decides which of a Service's `failing` endpoints to eject, and replaces what was planned for it.
     fn select(&mut self, name: &NamespacedName, candidates: &Candidates, failing: &BTreeSet<SocketAddr>) {
         let selection = candidates.selection(failing);
-        if selection.fails_locally {
+        if selection.fails_locally && candidates.selection(&self.dead_among(failing)).fails_locally {
             self.failing_locally.insert(name.clone());
         } else {
             self.failing_locally.remove(name);
@@ -159,6 +169,13 @@ impl State {
         }
         self.planned.insert(name.clone(), Planned { ejected: selection.ejected, reasons });
         self.unprogrammed.insert(name.clone());
+    }
+
+    /// Returns those of the `failing` endpoints that are not merely overloaded. Moving an address cures no overload.
+    fn dead_among(&self, failing: &BTreeSet<SocketAddr>) -> BTreeSet<SocketAddr> {
+        let is_dead =
+            |endpoint: &SocketAddr| self.prober.detector.failure(*endpoint).is_some_and(|it| !it.may_be_overload);
+        failing.iter().copied().filter(is_dead).collect()
     }
 
     /// Returns the Services about which something is recorded. One may appear twice.
@@ -228,22 +245,63 @@ impl State {
         self.programmed.values().map(BTreeMap::len).sum()
     }
 
+    /// Returns the active checks that are due among the endpoints for which `needs_checks` holds.
+    pub(super) fn due_checks(&mut self, needs_checks: impl Fn(SocketAddr) -> bool, now: Instant) -> Vec<Check> {
+        let mut checks = std::mem::take(&mut self.checks);
+        let is_wanted = |endpoint| {
+            // A draining endpoint is promised no new connections, which includes active checks.
+            let is_in_service = self.index.services_of(endpoint).any(|name| self.may_get_connections(name, endpoint));
+            let is_failing = self.prober.detector.failure(endpoint).is_some();
+            is_in_service && !is_failing && self.index.allows_probes(endpoint) && needs_checks(endpoint)
+        };
+        let due = checks.take_due(&self.index, is_wanted, now);
+        self.checks = checks;
+        due
+    }
+
     /// Runs the prober, and marks the Services whose failing endpoints have changed as outdated.
-    pub(super) fn step(&mut self, mut observed: Observations<'_>, now: Instant) -> Step {
-        // A draining endpoint is promised no new connections, which includes active checks.
-        observed.checks.retain(|&endpoint| {
-            let mut services = self.index.services_of(endpoint);
-            services.any(|name| self.may_get_connections(name, endpoint))
-        });
+    pub(super) fn step(&mut self, mut observed: Observations, now: Instant) -> Step {
+        // The kernel also reports endpoints that have left, and connections that are not for a Service's endpoint.
+        observed.traffic.unanswered.retain(|clients| self.index.users_of(clients.endpoint).next().is_some());
         let missed: BTreeSet<SocketAddr> = self.missed.values().flatten().copied().collect();
         let step = self.prober.step(&self.index, &missed, observed, now);
         for failed in &step.failed {
             self.mark_outdated(failed.endpoint);
+            self.checks.end_streak(failed.endpoint);
         }
         for &endpoint in &step.recovered {
             self.mark_outdated(endpoint);
         }
+        for &endpoint in &step.dead {
+            if self.index.is_external_local(endpoint) {
+                self.mark_outdated(endpoint);
+            }
+        }
+        for &endpoint in &step.passed_checks {
+            self.checks.record_acceptance(endpoint, now);
+        }
+        // Conntrack does not show refused clients, but a check that fails stands for them.
+        let refusing = step.failed.iter().filter(|failed| failed.reason == Reason::Refused);
+        for endpoint in refusing.map(|failed| failed.endpoint).chain(step.unanswered.iter().copied()) {
+            for name in self.index.users_of(endpoint) {
+                self.recent_failures.record(name, now);
+            }
+        }
         step
+    }
+
+    /// Returns the Services whose clients fail.
+    pub(super) fn client_failures(&mut self, now: Instant) -> ClientFailures {
+        let mut persistent = BTreeSet::new();
+        for endpoint in self.prober.persistently_silent(now) {
+            for name in self.index.users_of(endpoint) {
+                let is_ejected = self.programmed.get(name).is_some_and(|ejected| ejected.contains_key(&endpoint));
+                if !is_ejected && persistent.len() < MAX_SERVICES && self.may_get_connections(name, endpoint) {
+                    persistent.insert(name.clone());
+                }
+            }
+        }
+        ClientFailures { recent: self.recent_failures.services(now), persistent }
     }
 
     /// Marks the Services of `endpoint` as outdated.

@@ -1,23 +1,26 @@
 //! The loop of outlier detection: reads the signal, and runs the probes and conntrack scans that are due.
 //!
 //! There are two kinds of scans. A *rescue* deletes the entries of pending connections to endpoints that have left the
-//! rules. A *survey* finds the endpoints that are in use, for active checks.
+//! rules. A *survey* finds the new connections, where the kernel has no handshake sets.
 
 use crate::failover_timers::ejection::MIN_SUSPICION_DELAY;
 use crate::failover_timers::ejection::STEP_INTERVAL;
 use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::{ConntrackSocket, in_namespace};
 use crate::kernel::time_budget::TimeBudget;
-use crate::outlier::active::ActiveChecks;
+use crate::outlier::active::Check;
 use crate::outlier::attempts::{Attempt, AttemptId, Attempts};
 use crate::outlier::detector::Reason;
 use crate::outlier::prober::{Observations, Response, Step};
 use crate::outlier::signal::Signal;
 use crate::outlier::state::State;
+use crate::outlier::survey::{Connection, Surveys};
+use crate::outlier::traffic::Traffic;
 use crate::outlier::{Context, probe};
+use crate::plan::Family;
 use crate::timer::{Timer, next_beat};
 use fairlead_proto::v1::agent_message::Kind;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -31,14 +34,26 @@ const RESCUE_BURST: Duration = Duration::from_secs(1);
 const RESCUE_PAUSE_FACTOR: u32 = 50;
 /// The longest such pause. Pending connections stay stuck while it lasts.
 const MAX_RESCUE_PAUSE: Duration = Duration::from_secs(2);
-/// A survey is followed by a pause of this many times its duration, so that a large table is read less often.
-const SURVEY_PAUSE_FACTOR: u32 = 300;
-/// The shortest such pause.
-const MIN_SURVEY_PAUSE: Duration = Duration::from_secs(2);
-/// The longest such pause.
-const MAX_SURVEY_PAUSE: Duration = Duration::from_secs(60);
-/// Maximum number of endpoints that count as in use.
-const MAX_IN_USE: usize = 1_000;
+/// The pause after a survey that has found new connections.
+const BUSY_SURVEY_PAUSE: SurveyPause = SurveyPause { factor: 50, shortest: Duration::from_millis(250) };
+/// The pause after any other.
+const IDLE_SURVEY_PAUSE: SurveyPause = SurveyPause { factor: 300, shortest: Duration::from_secs(1) };
+/// The longest such pause. A silence must not lapse between two surveys.
+const MAX_SURVEY_PAUSE: Duration = Duration::from_secs(4);
+/// The pause is at least this many times the survey's duration, even if that exceeds [`MAX_SURVEY_PAUSE`].
+const MIN_SURVEY_PAUSE_FACTOR: u32 = 10;
+
+/// A pause of `factor` times the duration of a survey, so that a large table is read less often.
+struct SurveyPause {
+    factor: u32,
+    shortest: Duration,
+}
+
+/// A finished survey.
+struct Surveyed {
+    surveys: Surveys,
+    scanned: Scanned<Traffic>,
+}
 
 /// A finished conntrack scan.
 struct Scanned<T> {
@@ -50,7 +65,6 @@ struct Scanned<T> {
 struct Detection {
     context: Context,
     signal: Signal,
-    active: ActiveChecks,
     /// A task for each connection attempt.
     attempts: JoinSet<Response>,
     /// The handles with which those tasks are ended, which closes their sockets.
@@ -63,7 +77,11 @@ struct Detection {
     rescue_budget: TimeBudget,
     next_rescue_at: Instant,
     /// The running survey, if any.
-    survey: JoinSet<Scanned<BTreeSet<SocketAddr>>>,
+    survey: JoinSet<Surveyed>,
+    /// What the surveys remember. The running one has it meanwhile.
+    surveys: Surveys,
+    /// The result of the last survey, until a step takes it.
+    surveyed: Option<Traffic>,
     next_survey_at: Instant,
 }
 
@@ -87,7 +105,7 @@ pub(super) async fn run(context: Context, inventory: Inventory, cancel: Cancella
             }
             // Scans are never aborted, so one without a result has panicked, which the panic hook reports.
             Some(Ok(scanned)) = detection.rescue.join_next() => detection.finish_rescue(scanned),
-            Some(Ok(scanned)) = detection.survey.join_next() => detection.finish_survey(scanned),
+            Some(Ok(surveyed)) = detection.survey.join_next() => detection.finish_survey(surveyed),
         }
     }
 }
@@ -108,7 +126,6 @@ impl Detection {
         Self {
             context,
             signal: Signal::new(is_ipvs, inventory),
-            active: ActiveChecks::new(now),
             attempts: JoinSet::new(),
             in_flight: BTreeMap::new(),
             responses: Vec::new(),
@@ -117,6 +134,8 @@ impl Detection {
             rescue_budget: TimeBudget::new(RESCUE_PAUSE_FACTOR, RESCUE_BURST, now),
             next_rescue_at: now,
             survey: JoinSet::new(),
+            surveys: Surveys::default(),
+            surveyed: None,
             next_survey_at: now,
         }
     }
@@ -133,9 +152,10 @@ impl Detection {
             }
         }
         let families = ejections.update(|state| state.families.clone());
-        let has_read_signal = self.signal.refresh(&families);
-        if has_read_signal {
-            let step = ejections.update(|state| self.probe(state));
+        let wants_answers = ejections.update(|state| state.prober.budget.follows_clients());
+        if let Some(traffic) = self.signal.refresh(&families, wants_answers) {
+            let step = ejections.update(|state| self.probe(state, traffic));
+            ejections.publish_client_failures(ejections.update(|state| state.client_failures(Instant::now())));
             self.finish_step(&step);
         } else if !self.responses.is_empty() {
             // The signal pauses after a reading, and the responses wait for the end of that.
@@ -152,11 +172,17 @@ impl Detection {
     }
 
     /// Steps the prober, closes the attempts that it no longer waits for, and makes the new ones.
-    fn probe(&mut self, state: &mut State) -> Step {
+    fn probe(&mut self, state: &mut State, mut traffic: Traffic) -> Step {
+        if let Some(surveyed) = self.surveyed.take() {
+            traffic.answered.extend(surveyed.answered);
+            traffic.unanswered.extend(surveyed.unanswered);
+            traffic.complete_until = surveyed.complete_until;
+        }
         let checks = self.due_checks(state);
         let now = Instant::now();
         let observed = Observations {
-            unanswered: self.signal.unanswered(),
+            traffic,
+            patience: self.context.shared.patience(),
             responses: std::mem::take(&mut self.responses),
             checks,
             lateness: now.saturating_duration_since(self.next_step_at),
@@ -194,17 +220,14 @@ impl Detection {
         let beat = next_beat(Instant::now(), STEP_INTERVAL);
         let wanted_at = step.next_at.min(beat);
         self.next_step_at = wanted_at.max(self.signal.next_read_at());
-        for failed in &step.failed {
-            // A host that refuses a connection is alive.
-            if failed.reason != Reason::Refused {
-                self.suspect_host(failed.endpoint);
-            }
+        for &endpoint in &step.suspected_hosts {
+            self.suspect_host(endpoint);
         }
     }
 
-    /// Returns the endpoints whose active check is due, and starts a survey if one is due. Both are needed only in the
+    /// Returns the active checks that are due, and starts a survey if one is due. Both are needed only in the
     /// families in which the kernel cannot observe handshakes.
-    fn due_checks(&mut self, state: &State) -> Vec<SocketAddr> {
+    fn due_checks(&mut self, state: &mut State) -> Vec<Check> {
         let families = self.signal.unavailable_families();
         let now = Instant::now();
         let needs_checks = !families.is_empty();
@@ -214,14 +237,11 @@ impl Detection {
         }
         if self.survey.is_empty() && now >= self.next_survey_at {
             let namespace = self.context.namespace.clone();
-            self.survey.spawn_blocking(move || {
-                scan(namespace.as_deref(), |table| table.endpoints_in_use(&families, MAX_IN_USE))
-            });
+            let surveys = std::mem::take(&mut self.surveys);
+            self.survey.spawn_blocking(move || survey(namespace.as_deref(), &families, surveys));
         }
-        let mut due = self.active.take_due(now, |previous| state.index.next_watched(previous));
-        // The slow round visits the endpoints of both families, and the kernel may observe one of them.
-        due.retain(|endpoint| !self.signal.covers(*endpoint));
-        due
+        // The kernel may observe the other family.
+        state.due_checks(|endpoint| !self.signal.covers(endpoint), now)
     }
 
     /// Asks the servers to check the host of an endpoint, if that is another node.
@@ -283,20 +303,36 @@ impl Detection {
         }
     }
 
-    fn finish_survey(&mut self, scanned: Scanned<BTreeSet<SocketAddr>>) {
-        let pause = (scanned.took * SURVEY_PAUSE_FACTOR).clamp(MIN_SURVEY_PAUSE, MAX_SURVEY_PAUSE);
-        self.next_survey_at = Instant::now() + pause;
-        match scanned.result {
-            Ok(mut endpoints) => {
-                // Conntrack also has endpoints that have left, or that no Service could eject.
-                self.context.ejections.update(|state| {
-                    endpoints.retain(|endpoint| state.index.is_watched(*endpoint));
-                });
-                self.active.set_in_use(endpoints);
-            }
-            Err(error) => tracing::debug!(%error, "failed to find the endpoints that are in use"),
-        }
+    fn finish_survey(&mut self, Surveyed { surveys, scanned }: Surveyed) {
+        let now = Instant::now();
+        self.surveys = surveys;
+        let traffic = scanned.result.unwrap_or_else(|error| {
+            tracing::debug!(%error, "failed to survey the connections to endpoints");
+            self.surveys.abandon();
+            // The agent's own attempts are then the only evidence, and nothing must wait for more.
+            Traffic { complete_until: Some(now), ..Traffic::default() }
+        });
+        let is_idle = traffic.answered.is_empty() && traffic.unanswered.is_empty();
+        let SurveyPause { factor, shortest } = if is_idle { IDLE_SURVEY_PAUSE } else { BUSY_SURVEY_PAUSE };
+        let pause = (scanned.took * factor).clamp(shortest, MAX_SURVEY_PAUSE);
+        self.next_survey_at = now + pause.max(scanned.took * MIN_SURVEY_PAUSE_FACTOR);
+
+        let nodes = self.context.shared.with_view(|view| u32::try_from(view.nodes.len()).unwrap_or(u32::MAX));
+        self.context.ejections.update(|state| state.checks.record_survey(&state.index, &traffic, nodes, now));
+        self.surveyed = Some(traffic);
     }
+}
+
+/// Finds the connections of `families` that are new to `surveys`. Blocks.
+fn survey(namespace: Option<&Path>, families: &[Family], mut surveys: Surveys) -> Surveyed {
+    let started_at = Instant::now();
+    let scanned = scan(namespace, |table| {
+        table.visit_service_connections(families, |found| {
+            surveys.add(found.endpoint, Connection { id: found.id, is_answered: found.is_answered });
+        })?;
+        Ok(surveys.finish(started_at))
+    });
+    Surveyed { surveys, scanned }
 }
 
 /// Runs `work` on the conntrack table of `namespace`, and times it. Blocks.

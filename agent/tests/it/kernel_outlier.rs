@@ -1,5 +1,5 @@
 //! Tests outlier ejection with a running agent and real packets, in all three data planes. The IPVS test runs in a
-//! User-mode Linux guest, whose kernel has no nftables, so it relies on active checks.
+//! User-mode Linux guest, whose kernel has no nftables, so it relies on conntrack and active checks.
 //!
 //! An endpoint fails through a firewall rule in its own namespace that drops or rejects SYNs, so its established
 //! connections keep working. A connection that is not rescued therefore never succeeds, however long the client waits.
@@ -75,8 +75,7 @@ impl Node {
         answer.ejections.into_iter().map(|ejection| ejection.endpoint).collect()
     }
 
-    /// Waits until nothing is ejected, and drops the reports so far. Active checks also eject a failed pod's endpoint
-    /// in the family that has no traffic.
+    /// Waits until nothing is ejected, and drops the reports so far.
     async fn settle(&mut self) {
         let started = Instant::now();
         while !self.ejected().await.is_empty() {
@@ -121,6 +120,16 @@ impl Node {
         while distinct_results(self.connect(from, WEB, 1)) != ["refused"] {
             assert!(started.elapsed() < PATIENCE, "no connection was refused");
             std::thread::sleep(Duration::from_millis(200));
+        }
+    }
+
+    /// Keeps connecting to `to` until `endpoint` is ejected.
+    async fn connect_until_ejected(&mut self, from: &'static str, to: &str, endpoint: &str) {
+        let started = Instant::now();
+        while !self.ejected().await.iter().any(|ejected| ejected == endpoint) {
+            assert!(started.elapsed() < PATIENCE, "{endpoint} is not ejected");
+            self.net.inside(from, || drop(TcpStream::connect_timeout(&to.parse().unwrap(), PATIENCE)));
+            tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
 
@@ -211,14 +220,15 @@ async fn check_sticky_clients(node: &mut Node, mode: Mode) {
     }
 }
 
-/// One refused connection is enough. The endpoint is a port of the node itself, on which nothing listens.
+/// With the handshake table, one refused connection is enough. The endpoint is a closed port of the node itself.
 async fn check_refusing_endpoint(node: &mut Node, is_passive: bool) {
     let mut web = web();
     web.1[1] = endpoint("192.0.2.1", "node1", &["http:9090/TCP"]);
     node.program(web.clone()).await;
-    // An active check may find the endpoint before any client does.
     if is_passive {
         node.connect_until_refused("out");
+    } else {
+        node.connect_until_ejected("out", WEB, "192.0.2.1:9090").await;
     }
     assert_eq!(node.expect_ejection("192.0.2.1:9090").await, "Refused");
     assert_eq!(node.responders("out", WEB), ["pod1"]);
@@ -356,6 +366,47 @@ async fn ejects_nothing_if_its_own_probes_are_blocked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn one_refused_client_costs_few_syns() {
+    let mut node = Node::start(Arc::new(Net::build("o")), Mode::Nftables).await;
+    node.program(web()).await;
+    node.wait_for_handshake_tables().await;
+    node.fail("pod2", 8080, REFUSE);
+    // These connections are too few to make the Service busy.
+    let mut web = web();
+    web.1[0].weight = Some(1);
+    web.1[1].weight = Some(100);
+    node.program(web).await;
+    node.connect_until_refused("out");
+    node.expect_ejection("10.244.2.2:8080").await;
+    // Under load, this time would hold three readmission probes.
+    tokio::time::sleep(Duration::from_secs(5)).await;
+    let counters = node.run("pod2", "iptables -L INPUT 1 -nvx");
+    assert_eq!(counters.split_whitespace().next(), Some("3"), "the client's SYN, and two of the agent");
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn reply_that_the_node_drops_is_no_answer() {
+    for mode in [Mode::Nftables, Mode::Iptables] {
+        let mut node = Node::start(Arc::new(Net::build("o")), mode).await;
+        node.program(web()).await;
+        node.wait_for_handshake_tables().await;
+        let is_listed =
+            |set: &str| node.run("node", &format!("nft list set ip fairlead-outlier {set}")).contains("8080");
+        for from in ["out", "node"] {
+            assert_eq!(node.responders(from, WEB), ["pod1", "pod2"]);
+            assert!(!is_listed("unanswered") && !is_listed("retried"), "{from}");
+        }
+        node.run("node", "iptables -t mangle -A FORWARD -p tcp --tcp-flags SYN,ACK SYN,ACK -j DROP");
+        let connect = || TcpStream::connect_timeout(&WEB.parse().unwrap(), Duration::from_millis(2_500));
+        assert!(node.net.inside("out", connect).is_err());
+        assert!(is_listed("retried") && !is_listed("used"));
+        assert_eq!(node.ejected().await, [""; 0]);
+        node.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn checks_actively_without_the_handshake_table() {
     let net = Arc::new(Net::build("o"));
     // No other process can replace a table with the `owner` flag. It goes away when nft reads the end of its input.
@@ -372,7 +423,8 @@ async fn checks_actively_without_the_handshake_table() {
     assert_eq!(node.responders("node", WEB), ["pod1"]);
     assert_eq!(node.expect_ejection("10.244.2.2:8080").await, "Timeout");
     node.fail("pod1", 8081, REFUSE);
-    assert_eq!(node.expect_ejection("10.244.1.2:8081").await, "Refused", "an endpoint without traffic");
+    node.connect_until_ejected("node", "10.96.0.10:81", "10.244.1.2:8081").await;
+    assert_eq!(node.expect_ejection("10.244.1.2:8081").await, "Refused");
     node.heal("pod2");
     node.expect_readmission("10.244.2.2:8080").await;
     node.stop().await;

@@ -142,7 +142,7 @@ fn iptables_drift_is_diagnosed() {
 #[test]
 fn drift_outside_the_data_plane_is_diagnosed_and_repaired() {
     let dev = Dev::start("nftables");
-    // Outlier ejection installs its table once a Service has two endpoints.
+    // Outlier ejection installs its table once a Service has a TCP endpoint.
     let pod = dev.ok(&["get", "pod", "echo", "-o", "jsonpath={.status.podIP}"]);
     let mut manifests =
         "{apiVersion: v1, kind: Service, metadata: {name: two}, spec: {ports: [{port: 80}]}}".to_owned();

@@ -8,6 +8,15 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
 
+/// A TCP connection to a Service.
+pub(crate) struct ServiceConnection {
+    /// Tells it from the other connections, with high probability.
+    pub(crate) id: u32,
+    pub(crate) endpoint: SocketAddr,
+    /// Whether its handshake was completed. Otherwise that is still pending.
+    pub(crate) is_answered: bool,
+}
+
 /// A connection to the conntrack table. It stays in the network namespace of the thread that opened it.
 pub(crate) struct ConntrackSocket(Table);
 
@@ -37,23 +46,30 @@ impl ConntrackSocket {
         families.into_iter().map(delete_in).sum()
     }
 
-    /// Returns up to `limit` endpoints that have open or recently closed Service connections over TCP.
-    pub(crate) fn endpoints_in_use(&mut self, families: &[Family], limit: usize) -> io::Result<BTreeSet<SocketAddr>> {
-        let mut endpoints = BTreeSet::new();
+    /// Calls `visit` for each TCP connection to a Service that is pending, open or recently closed.
+    pub(crate) fn visit_service_connections(
+        &mut self,
+        families: &[Family],
+        mut visit: impl FnMut(ServiceConnection),
+    ) -> io::Result<()> {
         if self.0.count()? == 0 {
-            return Ok(endpoints);
+            return Ok(());
         }
         for family in families {
             self.0.dump_service_connections(*family, false, |entries, _| {
                 for entry in entries {
-                    if entry.is_service_flow && entry.flow.protocol == Protocol::Tcp && endpoints.len() < limit {
-                        endpoints.insert(entry.flow.answered_from);
+                    let Ok(id) = entry.id.try_into().map(u32::from_be_bytes) else { continue };
+                    // A handshake that was reset is neither.
+                    let is_pending_or_answered = entry.is_in_handshake || entry.is_assured;
+                    if entry.is_service_flow && entry.flow.protocol == Protocol::Tcp && is_pending_or_answered {
+                        let endpoint = entry.flow.answered_from;
+                        visit(ServiceConnection { id, endpoint, is_answered: !entry.is_in_handshake });
                     }
                 }
                 Ok(0)
             })?;
         }
-        Ok(endpoints)
+        Ok(())
     }
 
     /// Deletes the flows to `destination` that were not translated to `endpoint`, and returns how many there were.

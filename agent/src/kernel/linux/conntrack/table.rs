@@ -57,8 +57,12 @@ pub(super) const TCP: u16 = 1;
 pub(super) const TCP_STATE: u16 = 1;
 /// IPS_SEEN_REPLY.
 pub(super) const SEEN_REPLY: u32 = 1 << 1;
+/// IPS_ASSURED: for TCP, the handshake was completed.
+const ASSURED: u32 = 1 << 2;
 /// TCP_CONNTRACK_SYN_SENT: the client's SYN has not been answered.
 const SYN_SENT: u8 = 1;
+/// TCP_CONNTRACK_SYN_RECV: the client has not acknowledged the SYN-ACK.
+const SYN_RECEIVED: u8 = 2;
 /// TCP_CONNTRACK_SYN_RECV to TCP_CONNTRACK_CLOSE_WAIT: at least one end may still send data.
 const OPEN: RangeInclusive<u8> = 2..=5;
 /// TCP_CONNTRACK_TIME_WAIT: both ends have closed the connection.
@@ -84,6 +88,7 @@ pub struct FlowTuple {
 
 /// A conntrack entry.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[allow(clippy::struct_excessive_bools, reason = "each is a separate fact about the entry")]
 pub(super) struct Entry<'a> {
     /// The flow that the entry tracks.
     pub(super) flow: Flow,
@@ -91,6 +96,10 @@ pub(super) struct Entry<'a> {
     closed: bool,
     /// Whether this is a TCP connection whose SYN has not been answered.
     pub(super) unanswered: bool,
+    /// Whether this is a TCP connection whose handshake is in progress.
+    pub(super) is_in_handshake: bool,
+    /// Whether the flow has the status [`ASSURED`].
+    pub(super) is_assured: bool,
     /// Whether this is a TCP connection that was answered and has not ended.
     pub(super) is_open: bool,
     /// Whether a Service's rules have marked the flow.
@@ -386,6 +395,7 @@ fn receive_acks(socket: &Socket, last: u32) -> io::Result<usize> {
 /// Fairlead's rules use only the default zone.
 fn parse_entry(body: &[u8], family: Family) -> Option<Entry<'_>> {
     let (mut original, mut reply, mut id, mut state, mut mark) = (None, None, None, None, 0);
+    let mut status = 0;
     for (kind, value) in attributes(body.get(NFGENMSG_BYTES..)?) {
         match kind {
             TUPLE_ORIGINAL => original = Some(value),
@@ -393,6 +403,7 @@ fn parse_entry(body: &[u8], family: Family) -> Option<Entry<'_>> {
             ID => id = Some(value),
             PROTOCOL_STATE => state = find_attribute(find_attribute(value, TCP), TCP_STATE).first().copied(),
             MARK => mark = value.try_into().map_or(0, u32::from_be_bytes),
+            STATUS => status = value.try_into().map_or(0, u32::from_be_bytes),
             ZONE => return None,
             _ => {}
         }
@@ -408,6 +419,8 @@ fn parse_entry(body: &[u8], family: Family) -> Option<Entry<'_>> {
         flow,
         closed: state == Some(TIME_WAIT),
         unanswered: state == Some(SYN_SENT),
+        is_in_handshake: matches!(state, Some(SYN_SENT | SYN_RECEIVED)),
+        is_assured: status & ASSURED != 0,
         is_open: state.is_some_and(|state| OPEN.contains(&state)),
         is_service_flow: mark & SERVICE_FLOW_MARK != 0,
         source: parse_tuple_end(tuple, family, true)?,

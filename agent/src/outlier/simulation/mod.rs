@@ -3,8 +3,9 @@
 //!
 //! Times are milliseconds since the start of a run.
 
-use crate::failover_timers::ejection::UNANSWERED_TIMEOUT;
-use crate::outlier::active::ActiveChecks;
+mod harmless;
+mod kernel;
+
 use crate::outlier::attempts::AttemptId;
 use crate::outlier::detector::{Outcome, Reason};
 use crate::outlier::prober::{FailedEndpoint, Observations, Response};
@@ -12,8 +13,11 @@ use crate::outlier::state::State;
 use crate::plan::ejection::eject;
 use crate::plan::service::plan_ports;
 use crate::plan::{Family, NodeFacts};
+use fairlead_proto::model::annotations::PATH_PROBES;
 use fairlead_proto::v1::{Endpoint, EndpointPort, ServiceItem, ServicePort};
 use fairlead_proto::view::{NamespacedName, ServiceView};
+use harmless::{Backends, Clients, Log, Quirk};
+use kernel::Kernel;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use std::collections::BTreeMap;
@@ -26,6 +30,8 @@ const SEEDS: u64 = 2_000;
 const FAULTS_END: u64 = 12_000;
 /// Each endpoint that the rules choose gets a client's SYN at this interval.
 const TRAFFIC_INTERVAL: u64 = 100;
+/// How long a silent endpoint may be taken for overloaded.
+const OVERLOAD_BOUND: u64 = 3_000;
 const MAX_ATTEMPTS_PER_SECOND: usize = 1_000;
 
 type Period = Range<u64>;
@@ -48,6 +54,7 @@ struct Backend {
     outages: Vec<(Period, Reason)>,
     /// When the servers have it as not ready.
     unlisted: Vec<Period>,
+    quirk: Option<Quirk>,
 }
 
 impl Backend {
@@ -69,6 +76,7 @@ impl Backend {
 }
 
 #[derive(Debug)]
+#[allow(clippy::struct_excessive_bools, reason = "each is an independent setting")]
 struct Scenario {
     backends: Vec<Backend>,
     internal_local: bool,
@@ -79,6 +87,11 @@ struct Scenario {
     pause: Period,
     /// When all packets of the node are lost.
     blackout: Period,
+    clients: Clients,
+    allows_probes: bool,
+    patience: u64,
+    /// The run lasts at least until then.
+    end: u64,
 }
 
 impl Scenario {
@@ -99,6 +112,7 @@ impl Scenario {
                 rtt: rng.random_range(0..max_rtt),
                 outages: Vec::new(),
                 unlisted: Vec::new(),
+                quirk: None,
             }
         };
         let mut backends: Vec<Backend> = (1..=count).map(backend).collect();
@@ -109,7 +123,18 @@ impl Scenario {
         };
         let (pause, blackout) = (sometimes(), sometimes());
         let [internal_local, external_local, is_passive] = [0.2, 0.3, 0.8].map(|chance| rng.random_bool(chance));
-        Self { backends, internal_local, external_local, is_passive, pause, blackout }
+        Self {
+            backends,
+            internal_local,
+            external_local,
+            is_passive,
+            pause,
+            blackout,
+            clients: Clients::Steady,
+            allows_probes: true,
+            patience: 0,
+            end: FAULTS_END,
+        }
     }
 
     fn service(&self, now: u64) -> ServiceView {
@@ -117,6 +142,7 @@ impl Scenario {
             cluster_ips: vec![if self.family() == Family::V4 { "10.96.0.1" } else { "fd96::1" }.into()],
             external_ips: vec![if self.family() == Family::V4 { "192.0.2.1" } else { "2001:db8::1" }.into()],
             ports: vec![ServicePort { port: 80, protocol: "TCP".into(), ..ServicePort::default() }],
+            annotations: [(PATH_PROBES.into(), self.allows_probes.to_string())].into(),
             internal_local: self.internal_local,
             external_local: self.external_local,
             ..ServiceItem::default()
@@ -146,6 +172,10 @@ impl Scenario {
         self.blackout.contains(&time).then_some(Reason::Timeout).or(self.backend(address).outage(&last(0, time)))
     }
 
+    fn has_quirks(&self) -> bool {
+        self.backends.iter().any(|backend| backend.quirk.is_some())
+    }
+
     fn is_disturbed(&self, period: &Period) -> bool {
         overlaps(&self.pause, period) || overlaps(&self.blackout, period)
     }
@@ -153,7 +183,7 @@ impl Scenario {
     /// Returns how long a dead endpoint may stay in the rules while another works.
     fn bound(&self) -> u64 {
         let count = self.backends.len() as u64;
-        1_500 + count * 25 + if self.is_passive { 0 } else { 500 + count * 50 }
+        1_500 + self.patience + count * 25 + if self.is_passive { 0 } else { 1_000 + count * 50 }
     }
 }
 
@@ -185,15 +215,14 @@ struct Node<'a> {
     scenario: &'a Scenario,
     epoch: Instant,
     state: State,
-    active: ActiveChecks,
+    kernel: Kernel,
+    backends: Backends,
+    log: Log,
     /// The endpoints in the kernel's rules for the `Cluster` and the `Local` policy, and since when.
     chosen: [BTreeMap<SocketAddr, u64>; 2],
-    unanswered: BTreeMap<SocketAddr, Instant>,
     /// The responses that are on their way, by time of arrival.
     responses: BTreeMap<(u64, AttemptId), Outcome>,
-    attempt_times: Vec<u64>,
     step_at: u64,
-    ejections: usize,
 }
 
 impl<'a> Node<'a> {
@@ -203,13 +232,12 @@ impl<'a> Node<'a> {
             scenario,
             epoch,
             state: State::default(),
-            active: ActiveChecks::new(epoch),
+            kernel: Kernel::new(scenario.is_passive, epoch),
+            backends: Backends::default(),
+            log: Log::default(),
             chosen: Default::default(),
-            unanswered: BTreeMap::new(),
             responses: BTreeMap::new(),
-            attempt_times: Vec::new(),
             step_at: 0,
-            ejections: 0,
         }
     }
 
@@ -230,7 +258,6 @@ impl<'a> Node<'a> {
             let since = |address| (address, chosen.get(&address).copied().unwrap_or(now));
             *chosen = backends.iter().map(|backend| since(backend.address)).collect();
         }
-        self.active.set_in_use(self.chosen.iter().flat_map(BTreeMap::keys).copied().collect());
         let is_failing = |address| self.state.prober.detector.failure(address).is_some();
         let is_usable = |backend: &Backend| backend.is_listed(&last(0, now)) && !is_failing(backend.address);
         self.check_choice(is_usable, |address, _| is_failing(address)).map_err(|error| format!("confirmed {error}"))
@@ -252,15 +279,16 @@ impl<'a> Node<'a> {
         Ok(())
     }
 
-    /// Does what the clients and the handshake table do.
+    /// Does what the clients do.
     fn send_traffic(&mut self, now: u64) {
-        let instant = self.instant(now);
-        self.unanswered.retain(|_, since| instant < *since + UNANSWERED_TIMEOUT);
-        for address in self.chosen.iter().flat_map(BTreeMap::keys) {
-            if self.scenario.fault(*address, now).is_some() {
-                self.unanswered.entry(*address).or_insert(instant);
-            } else {
-                self.unanswered.remove(address);
+        let mut chosen: Vec<SocketAddr> = self.chosen.iter().flat_map(BTreeMap::keys).copied().collect();
+        chosen.sort_unstable();
+        chosen.dedup();
+        for address in self.scenario.clients.targets(&chosen, now) {
+            let fault = self.backends.receive(self.scenario, address, true, now);
+            self.kernel.record(address, fault, self.instant(now));
+            if fault.is_some() {
+                self.log.failed_clients.push(now);
             }
         }
     }
@@ -271,13 +299,17 @@ impl<'a> Node<'a> {
         let later = self.responses.split_off(&(now + 1, 0));
         let arrived = std::mem::replace(&mut self.responses, later).into_iter();
         let responses = arrived.map(|((_, id), outcome)| Response { id, outcome }).collect();
-        let next_after = |previous| self.state.index.next_watched(previous);
-        let checks = if scenario.is_passive { Vec::new() } else { self.active.take_due(instant, next_after) };
+        let traffic = self.kernel.read(&mut self.state, instant);
+        let checks = if scenario.is_passive { Vec::new() } else { self.state.due_checks(|_| true, instant) };
         let lateness = Duration::from_millis(now.saturating_sub(self.step_at));
-        let step = self.state.step(Observations { unanswered: &self.unanswered, responses, checks, lateness }, instant);
+        let patience = Duration::from_millis(scenario.patience);
+        let step = self.state.step(Observations { traffic, responses, checks, patience, lateness }, instant);
+        self.log.record(&step, &mut self.state, instant, now);
         self.step_at = (now + 1).max(u64::try_from((step.next_at - self.epoch).as_millis()).unwrap());
         step.attempts.into_iter().for_each(|attempt| self.connect(attempt.id, attempt.endpoint, now));
-        self.ejections += step.failed.len();
+        if scenario.has_quirks() {
+            return Ok(());
+        }
         // A verdict that a fault of the node interrupts may rest on older attempts, but on none from before a stall.
         let mut window = last(if scenario.is_disturbed(&last(1_000, now)) { 4_500 } else { 1_000 }, now);
         if now >= scenario.pause.end && scenario.pause.end - scenario.pause.start > 600 {
@@ -295,12 +327,12 @@ impl<'a> Node<'a> {
     }
 
     fn connect(&mut self, id: AttemptId, address: SocketAddr, now: u64) {
-        self.attempt_times.push(now);
+        self.log.attempts.push((now, address));
         let Scenario { pause, .. } = self.scenario;
         // The kernel repeats a SYN after a second.
         let answered = [0, 1_000].into_iter().find_map(|delay| {
             let took = delay + self.scenario.backend(address).rtt;
-            match self.scenario.fault(address, now + delay) {
+            match self.backends.receive(self.scenario, address, false, now + delay) {
                 None => Some((now + took, Outcome::Accepted(Duration::from_millis(took)))),
                 Some(Reason::Timeout) => None,
                 Some(reason) => Some((now + took, Outcome::Failed(reason))),
@@ -310,20 +342,45 @@ impl<'a> Node<'a> {
         self.responses.extend(answered.filter(|(at, _)| !is_lost(at)).map(|(at, outcome)| ((at, id), outcome)));
     }
 
+    /// Returns whether an endpoint that is in the rules `since` then must have been found dead, if that takes `bound`.
+    fn must_be_found(&self, address: SocketAddr, since: u64, mut bound: u64, now: u64) -> bool {
+        let scenario = self.scenario;
+        let backend = scenario.backend(address);
+        let is_refusal =
+            |(outage, reason): &(Period, Reason)| *reason == Reason::Refused && overlaps(outage, &last(bound, now));
+        // Conntrack does not show refusals. They show in two rounds of connections to another endpoint.
+        if !scenario.is_passive && backend.outages.iter().any(is_refusal) {
+            bound += 1_000 + scenario.backends.len() as u64 * 4 * TRAFFIC_INTERVAL;
+            let period = last(bound, now);
+            let mut chosen = self.chosen.iter().flatten();
+            if !chosen.any(|(other, since)| *since <= period.start && scenario.backend(*other).works(&period)) {
+                return false;
+            }
+        }
+        let period = last(bound, now);
+        now >= since + bound && backend.is_dead(&period) && !scenario.is_disturbed(&period)
+    }
+
     fn check(&self, now: u64) -> Result<(), String> {
         let (scenario, period) = (self.scenario, last(self.scenario.bound(), now));
-        if now < scenario.bound() || scenario.is_disturbed(&period) {
+        let has_only_faults = scenario.clients == Clients::Steady && !scenario.has_quirks();
+        if now < scenario.bound() || scenario.is_disturbed(&period) || !has_only_faults {
             return Ok(());
         }
-        let is_bad = |address, since| since <= period.start && scenario.backend(address).is_dead(&period);
+        let is_bad = |address, since| self.must_be_found(address, since, scenario.bound(), now);
         self.check_choice(|backend| backend.works(&period), is_bad)?;
         let local = || scenario.backends.iter().filter(|backend| backend.is_local);
         let is_reported = !self.state.failing_locally.is_empty();
         if is_reported && (!scenario.external_local || local().any(|backend| backend.works(&period))) {
             return Err("a working local endpoint is reported as failing".into());
         }
+        // Silence has to last longer before it moves an address.
+        let is_silent = |backend: &Backend| backend.outages.iter().any(|(_, reason)| *reason == Reason::Timeout);
+        let bound = scenario.bound() + if local().any(is_silent) { OVERLOAD_BOUND } else { 0 };
+        let period = last(bound, now);
         let is_hopeless = |backend: &Backend| {
-            self.chosen[1].get(&backend.address).is_some_and(|since| is_bad(backend.address, *since))
+            let since = self.chosen[1].get(&backend.address);
+            since.is_some_and(|since| self.must_be_found(backend.address, *since, bound, now))
         };
         let must_move = scenario.external_local && local().count() > 0 && local().all(is_hopeless);
         let is_refusing = |backend: &Backend| {
@@ -337,20 +394,19 @@ impl<'a> Node<'a> {
     }
 }
 
-/// Returns the number of ejections.
-fn run(scenario: &Scenario, rng: &mut StdRng) -> Result<usize, String> {
+fn run(scenario: &Scenario, rng: &mut StdRng) -> Result<Log, String> {
     let mut node = Node::new(scenario);
     let unlisted = scenario.backends.iter().flat_map(|backend| &backend.unlisted);
     let mut view_changes: Vec<u64> = unlisted.flat_map(|period| [period.start, period.end]).chain([0]).collect();
     view_changes.sort_unstable_by(|a, b| b.cmp(a));
     let (mut now, mut traffic_at, mut program_at, mut service) = (0, 0, u64::MAX, scenario.service(0));
-    while now < FAULTS_END || node.state.prober.detector.failing().next().is_some() {
+    // An endpoint with a quirk may fail again at any time.
+    let awaits_readmission = !scenario.has_quirks();
+    while now < scenario.end || (awaits_readmission && node.state.prober.detector.failing().next().is_some()) {
         let at = |error| format!("at {now} ms: {error}");
         if now >= traffic_at {
             traffic_at += TRAFFIC_INTERVAL;
-            if scenario.is_passive {
-                node.send_traffic(now);
-            }
+            node.send_traffic(now);
             node.check(now).map_err(at)?;
         }
         let response_at = |node: &Node<'_>| node.responses.keys().next().map_or(u64::MAX, |(at, _)| *at);
@@ -370,7 +426,7 @@ fn run(scenario: &Scenario, rng: &mut StdRng) -> Result<usize, String> {
                 program_at = now + rng.random_range(1..60);
             }
         }
-        if now > FAULTS_END + 32_000 {
+        if now > scenario.end + 32_000 {
             return Err(at("an endpoint is not readmitted".into()));
         }
         let due = [node.step_at, response_at(&node), program_at, view_changes.last().copied().unwrap_or(u64::MAX)];
@@ -378,21 +434,20 @@ fn run(scenario: &Scenario, rng: &mut StdRng) -> Result<usize, String> {
         let is_paused = scenario.pause.contains(&due) || scenario.pause.contains(&now);
         now = traffic_at.min(if is_paused { scenario.pause.end } else { due });
     }
-    match node
-        .attempt_times
-        .windows(MAX_ATTEMPTS_PER_SECOND + 1)
-        .find(|times| times[times.len() - 1] < times[0] + 1_000)
-    {
-        Some(times) => Err(format!("too many attempts from {} ms", times[0])),
-        None => Ok(node.ejections),
+    let mut bursts = node.log.attempts.windows(MAX_ATTEMPTS_PER_SECOND + 1);
+    if let Some(burst) = bursts.find(|burst| burst[burst.len() - 1].0 < burst[0].0 + 1_000) {
+        return Err(format!("too many attempts from {} ms", burst[0].0));
     }
+    Ok(node.log)
 }
 
 /// Returns the number of ejections.
 fn run_seed(seed: u64) -> Result<usize, String> {
     let mut rng = StdRng::seed_from_u64(seed);
     let scenario = Scenario::random(&mut rng);
-    run(&scenario, &mut rng).map_err(|error| format!("seed {seed}: {error}\n{:.1500}", format!("{scenario:?}")))
+    run(&scenario, &mut rng)
+        .map(|log| log.ejections.len())
+        .map_err(|error| format!("seed {seed}: {error}\n{:.1500}", format!("{scenario:?}")))
 }
 
 #[test]
