@@ -16,6 +16,7 @@ pub mod config;
 pub mod diagnostics;
 mod disk_worker;
 mod dns;
+mod echo;
 mod error;
 #[path = "../../proto/failover_timers.rs"]
 mod failover_timers;

@@ -9,14 +9,13 @@
 mod blocked;
 mod check;
 mod host;
-pub(crate) mod icmp;
 pub(crate) mod ring;
 mod server_ping;
 #[cfg(test)]
 mod simulation;
 
+pub(crate) use crate::echo::EchoSockets;
 pub use check::check_host;
-pub(crate) use icmp::EchoSockets;
 pub(crate) use ring::Echo;
 pub(crate) use server_ping::ServerPing;
 

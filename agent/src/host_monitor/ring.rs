@@ -8,6 +8,7 @@
 //! host is suspected only after several probes to it have gone unanswered.
 
 use super::host::{Connection, DueReport, Host, RETRY_INTERVAL, Target};
+pub use crate::echo::Echo;
 use crate::failover_timers::host_monitor::{INTERVAL, REPORT_SPACING};
 use fairlead_proto::v1::NodeItem;
 use std::collections::{BTreeMap, BTreeSet};
@@ -23,14 +24,6 @@ const MAX_SUCCESSORS: usize = crate::server_link::MAX_SUSPICIONS;
 const LOOKAHEAD: usize = 6;
 /// Maximum number of hosts that are being connected to.
 const MAX_CONNECTIONS: usize = 16;
-
-/// An echo request, or the reply to it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Echo {
-    /// The other host's address.
-    pub address: IpAddr,
-    pub sequence: u16,
-}
 
 /// A node whose host may be watched.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -1,8 +1,8 @@
 //! Pings the host of the agent's server. Few agents watch that host in the ring, but all of its clients must leave it
 //! quickly, or they would miss the removal of its endpoints.
 
-use super::icmp::EchoSockets;
 use super::ring::Echo;
+use crate::echo::EchoSockets;
 use std::net::IpAddr;
 use std::time::Duration;
 use tokio::time::Instant;

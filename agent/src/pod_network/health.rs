@@ -4,9 +4,8 @@
 //! network either is not counted.
 
 use super::plan::{Plan, Tunnel, is_same_family};
+use crate::echo::{Echo, EchoSockets};
 use crate::host::conditions::{failing, without_fix};
-use crate::host_monitor::icmp::EchoSockets;
-use crate::host_monitor::ring::Echo;
 use fairlead_proto::model::pod_network::CONDITION;
 use fairlead_proto::v1::{HostCondition, HostConditionState as State};
 use std::collections::{BTreeMap, BTreeSet};

@@ -3,14 +3,13 @@
 //! The sockets are raw, because ping sockets depend on `net.ipv4.ping_group_range`. They are not registered with the
 //! runtime, so no packet wakes the agent, and a socket filter keeps other programs' ICMP out of their buffers.
 
-use super::ring::Echo;
 use crate::packet::bpf::{self, Filter, Verdict};
 use crate::packet::reader::Reader;
 use crate::packet::{checksum, ip};
 use crate::plan::Family;
-use socket2::{Domain, Protocol, Socket, Type};
+use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use std::io;
-use std::net::{IpAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 
 /// Identifies the probes in a packet capture.
 const PAYLOAD: &[u8; 8] = b"fairlead";
@@ -38,6 +37,14 @@ const fn reply_type(family: Family) -> u8 {
     }
 }
 
+/// An echo request, or the reply to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Echo {
+    /// The other host's address.
+    pub address: IpAddr,
+    pub sequence: u16,
+}
+
 /// The sockets of one sender of echo requests. Each is opened when it is first needed.
 ///
 /// They are raw sockets. `UdpSocket` only lends them its safe `send_to` and `recv_from`.
@@ -51,6 +58,17 @@ pub struct EchoSockets {
 impl EchoSockets {
     pub fn new() -> Self {
         Self { identifier: rand::random(), v4: None, v6: None }
+    }
+
+    /// Opens the socket that sends from `source`. With a `device`, it sends and receives only through that interface.
+    pub fn bound(source: IpAddr, device: Option<&str>) -> io::Result<Self> {
+        let mut sockets = Self::new();
+        let socket = SockRef::from(sockets.socket(Family::from_ip(source))?);
+        socket.bind(&SocketAddr::new(source, 0).into())?;
+        if let Some(name) = device {
+            socket.bind_device(Some(name.as_bytes()))?;
+        }
+        Ok(sockets)
     }
 
     /// Fails if this process may not open raw sockets.
