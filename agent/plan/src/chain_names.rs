@@ -19,11 +19,12 @@ const HASH_CHARS: usize = 16;
 /// The maximum prefix length that leaves space for `-SVC-` and the hash.
 const MAX_PREFIX_CHARS: usize = MAX_CHAIN_NAME_BYTES - HASH_CHARS - "-SVC-".len();
 
-const FIXED_SUFFIXES: [&str; 10] = [
+const FIXED_SUFFIXES: [&str; 11] = [
     "SERVICES",
     "NODEPORTS",
     "POSTROUTING",
     "MARK-MASQ",
+    "MARK-ROUTED",
     "EXTERNAL-SERVICES",
     "FORWARD",
     "PROXY-FIREWALL",
@@ -92,6 +93,10 @@ impl ChainNames {
     #[must_use]
     pub fn mark_masq(&self) -> String {
         self.fixed("MARK-MASQ")
+    }
+    /// Returns the chain that marks the packets of clients that route a ClusterIP to this node.
+    pub(crate) fn mark_routed(&self) -> String {
+        self.fixed("MARK-ROUTED")
     }
     /// Returns the chain that rejects traffic to external frontends without endpoints.
     #[must_use]

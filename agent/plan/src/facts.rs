@@ -16,7 +16,7 @@ pub struct NodeFacts {
     /// The iptables chain names.
     pub names: ChainNames,
     /// Source ranges that count as internal: the pod CIDRs of the cluster or of this node. ClusterIP traffic from other
-    /// sources is masqueraded. If empty, the ranges are unknown and no traffic is masqueraded for this reason.
+    /// sources is masqueraded. If empty, the ranges are unknown and [`HostFacts::topology`] decides.
     pub local_cidrs: Vec<IpNet>,
     /// The ranges that ClusterIPs are allocated from; empty if not yet known. See also [`NodeFacts::exclusive_ranges`].
     pub service_cidrs: Vec<IpNet>,
@@ -44,5 +44,22 @@ impl NodeFacts {
     #[must_use]
     pub fn local_cidr(&self, family: Family) -> Option<IpNet> {
         self.local_cidrs.iter().find(|cidr| Family::from_ip(cidr.addr()) == family).copied()
+    }
+
+    /// Returns the networks of the host's guests in `family`, except those that count as internal anyway.
+    pub(crate) fn guest_networks(&self, family: Family) -> impl Iterator<Item = IpNet> {
+        let internal = self.local_cidr(family);
+        let guests = self.host.topology().guests.iter().copied();
+        let of_family = guests.filter(move |net| Family::from_ip(net.addr()) == family);
+        of_family.filter(move |net| !internal.is_some_and(|range| range.contains(net)))
+    }
+
+    /// Returns the networks behind the host, if they decide which ClusterIP connections of `family` are masqueraded.
+    #[must_use]
+    pub fn networks_behind(&self, family: Family) -> Option<&[IpNet]> {
+        if self.masquerade_all || self.local_cidr(family).is_some() {
+            return None;
+        }
+        self.host.topology().behind.get(&family).map(Vec::as_slice)
     }
 }

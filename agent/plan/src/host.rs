@@ -3,9 +3,11 @@
 
 use crate::Family;
 use crate::published::PublishedPorts;
+use crate::topology::Topology;
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 
 /// The bit of the conntrack mark that identifies a connection to a Service. Firewall rules match on it.
 pub const SERVICE_FLOW_MARK: u32 = 0x1000;
@@ -24,8 +26,8 @@ pub struct HostFacts {
     /// Families with addresses on several interfaces. The source address that the kernel picks for a ClusterIP may be
     /// wrong for the endpoint, so the node's own connections are masqueraded.
     pub multihomed: Vec<Family>,
-    /// Bridge networks of containers with published ports. Service traffic within one is masqueraded, because the reply
-    /// would otherwise cross the bridge without being translated back.
+    /// Bridge networks of containers with published ports, and other links behind the host. Service traffic within one
+    /// is masqueraded, because the reply would otherwise cross the link without being translated back.
     pub container_networks: Vec<IpNet>,
     /// Published ports that lead to containers on those networks.
     pub published: PublishedPorts,
@@ -53,6 +55,17 @@ impl HostFacts {
     pub fn conflicts_with(&self, cluster_ip: IpAddr, serves_dns: bool) -> bool {
         self.protected.iter().any(|net| net.contains(&cluster_ip))
             || (!serves_dns && self.resolvers.contains(&cluster_ip))
+    }
+
+    /// Returns the networks that the host connects to the rest of the cluster.
+    #[must_use]
+    pub fn topology(&self) -> &Topology {
+        &self.published.topology
+    }
+
+    /// Replaces the topology. It is stored with [`Self::published`], so assigning to that field resets it.
+    pub fn set_topology(&mut self, topology: Topology) {
+        self.published.topology = Arc::new(topology);
     }
 
     /// Returns the transit guard of `family`, if it needs one.

@@ -24,6 +24,7 @@ pub mod release;
 pub mod service;
 mod service_index;
 pub mod slow_start;
+mod topology;
 pub mod trace;
 
 pub use chain_names::{ChainNames, InvalidPrefix};
@@ -35,6 +36,7 @@ pub use ipvs::IpvsPlane;
 pub use nftables::NftablesPlane;
 pub use plane::compile::{self, Change, Changes, Desired, KernelUpdate, compile};
 pub use plane::{DiffStyle, Plane};
+pub use topology::Topology;
 
 #[cfg(not(without_compat))]
 #[doc(hidden)]

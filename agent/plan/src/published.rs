@@ -5,6 +5,7 @@
 
 use crate::Family;
 use crate::protocol::Protocol;
+use crate::topology::Topology;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -25,7 +26,12 @@ pub struct PublishedPort {
 
 /// Published ports, indexed by their host side. Clones share the index.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct PublishedPorts(Arc<BTreeMap<HostPort, SocketAddr>>);
+pub struct PublishedPorts {
+    index: Arc<BTreeMap<HostPort, SocketAddr>>,
+    /// Stored for [`crate::HostFacts::topology`]. `HostFacts` is released with public fields only, so it cannot get
+    /// another, and this is the only one of them that can grow.
+    pub(crate) topology: Arc<Topology>,
+}
 
 type HostPort = (Family, Protocol, Option<IpAddr>, u16);
 
@@ -33,13 +39,14 @@ impl PublishedPorts {
     /// Returns whether no port is published.
     #[must_use]
     pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        self.index.is_empty()
     }
 
     /// Returns the container address for `endpoint`, if it is a published port on one of the `host` addresses.
     #[must_use]
     pub fn container(&self, protocol: Protocol, endpoint: SocketAddr, host: &[IpAddr]) -> Option<SocketAddr> {
-        let get = |address| self.0.get(&(Family::from_ip(endpoint.ip()), protocol, address, endpoint.port())).copied();
+        let get =
+            |address| self.index.get(&(Family::from_ip(endpoint.ip()), protocol, address, endpoint.port())).copied();
         get(Some(endpoint.ip())).or_else(|| get(None)).filter(|_| host.contains(&endpoint.ip()))
     }
 }
@@ -52,7 +59,7 @@ impl FromIterator<PublishedPort> for PublishedPorts {
             let key = (Family::from_ip(port.container.ip()), port.protocol, port.host_address, port.host_port);
             index.entry(key).or_insert(port.container);
         }
-        Self(Arc::new(index))
+        Self { index: Arc::new(index), topology: Arc::default() }
     }
 }
 

@@ -7,7 +7,9 @@ use fairlead_agent::plan::host::TransitGuard;
 use fairlead_agent::plan::published::PublishedPort;
 use fairlead_agent::plan::service::Protocol;
 use fairlead_agent::plan::trace::{Packet, TraceOutcome};
-use fairlead_agent::plan::{Family, HostFacts, IptablesPlane, IpvsPlane, NftablesPlane, NodeFacts, Plane, compile};
+use fairlead_agent::plan::{
+    Family, HostFacts, IptablesPlane, IpvsPlane, NftablesPlane, NodeFacts, Plane, Topology, compile,
+};
 use fairlead_proto::v1::ServiceItem;
 
 const NODE: &str = "10.0.0.11";
@@ -16,7 +18,17 @@ const CLIENT: &str = "192.0.2.7";
 fn trace<P: Plane>(facts: &NodeFacts, source: &str, destination: &str) -> String {
     let backend = |address| vec![endpoint(address, "node1", &["8080/TCP"])];
     let external = ServiceItem { external_ips: vec!["10.0.0.12".into()], ..service("edge", "10.96.0.82", &["80/TCP"]) };
+    let local_policy = |name: &str, number: u8| ServiceItem {
+        r#type: "NodePort".into(),
+        external_ips: vec![format!("198.51.100.{number}")],
+        external_local: true,
+        ..service(name, &format!("10.96.0.{number}"), &[&format!("http:80:300{number}/TCP")])
+    };
+    let named = |address, node| vec![endpoint(address, node, &["http:8080/TCP"])];
     let services = [
+        (local_policy("far", 83), named("10.0.0.12", "node2")),
+        (local_policy("near", 84), [named("10.0.0.30", "node1"), named("10.0.0.12", "node2")].concat()),
+        (service("behind", "10.96.0.85", &["80/TCP"]), backend("10.8.0.5")),
         (service("remote", "10.96.0.80", &["80/TCP"]), backend("10.0.0.12")),
         (service("local", "10.96.0.81", &["80/TCP"]), backend(NODE)),
         (service("clash", "10.100.0.1", &["80/TCP"]), backend("10.0.0.12")),
@@ -82,6 +94,43 @@ fn multihomed_node_masquerades_only_its_own_service_traffic() {
     assert_outcome(&host, NODE, "10.96.0.80:80", "10.0.0.12:8080 masqueraded");
     assert_outcome(&host, CLIENT, "10.96.0.80:80", "10.0.0.12:8080");
     assert_outcome(&host, NODE, "10.0.0.13:8080", "10.0.0.13:8080");
+}
+
+/// A host with guests in 172.17.0.0/16, which is also the gateway of 10.8.0.0/24.
+fn host_with_topology() -> HostFacts {
+    let mut topology = Topology::default();
+    topology.guests = vec!["172.17.0.0/16".parse().unwrap()];
+    topology.behind.insert(Family::V4, vec!["10.8.0.0/24".parse().unwrap(), "172.17.0.0/16".parse().unwrap()]);
+    let mut host = HostFacts::default();
+    host.set_topology(topology);
+    host
+}
+
+#[test]
+fn guest_is_served_like_its_host_where_policy_local_leaves_no_endpoint() {
+    let host = host_with_topology();
+    for far in ["198.51.100.83:80", "10.0.0.11:30083"] {
+        assert_outcome(&host, "172.17.0.3", far, "10.0.0.12:8080 masqueraded");
+        assert_outcome(&host, CLIENT, far, "[Dropped]");
+        assert_outcome(&host, "10.8.0.2", far, "[Dropped]");
+    }
+    for near in ["198.51.100.84:80", "10.0.0.11:30084"] {
+        assert_outcome(&host, "172.17.0.3", near, "10.0.0.30:8080");
+        assert_outcome(&host, CLIENT, near, "10.0.0.30:8080");
+    }
+}
+
+#[test]
+fn routed_client_is_masqueraded_only_if_the_reply_would_bypass_the_node() {
+    let host = host_with_topology();
+    assert_outcome(&host, CLIENT, "10.96.0.80:80", "10.0.0.12:8080 masqueraded");
+    assert_outcome(&host, CLIENT, "10.96.0.81:80", "10.0.0.11:8080");
+    assert_outcome(&host, CLIENT, "10.96.0.85:80", "10.8.0.5:8080");
+    assert_outcome(&host, CLIENT, "10.0.0.13:8080", "10.0.0.13:8080");
+    assert_outcome(&host, "10.8.0.5", "10.96.0.85:80", "10.8.0.5:8080 masqueraded");
+    for source in [NODE, "10.8.0.2", "172.17.0.3"] {
+        assert_outcome(&host, source, "10.96.0.80:80", "10.0.0.12:8080");
+    }
 }
 
 #[test]

@@ -180,14 +180,17 @@ impl fmt::Display for FamilyTable {
 pub fn fixed_chains(family_table: FamilyTable, facts: &NodeFacts) -> BTreeMap<String, Vec<Rule>> {
     let names = &facts.names;
     match family_table.table {
-        Table::Nat => BTreeMap::from([
-            (names.marker(), vec![Rule::commented("fairlead keeps the chains of this prefix")]),
-            (
-                names.mark_masq(),
-                vec![Rule::default().with_target(Target::Mark { value: MASQUERADE_MARK, mask: MASQUERADE_MARK })],
-            ),
-            (names.postrouting(), postrouting_rules(family_table.family, facts)),
-        ]),
+        Table::Nat => {
+            let mut chains = BTreeMap::from([
+                (names.marker(), vec![Rule::commented("fairlead keeps the chains of this prefix")]),
+                (names.mark_masq(), vec![mark_rule()]),
+                (names.postrouting(), postrouting_rules(family_table.family, facts)),
+            ]);
+            if let Some(behind) = facts.networks_behind(family_table.family) {
+                chains.insert(names.mark_routed(), routed_client_rules(behind));
+            }
+            chains
+        }
         Table::Filter => {
             let tcp = Rule { protocol: Some(Protocol::Tcp), ..Rule::default() };
             let reject = vec![tcp.with_target(Target::Reset), Rule::default().with_target(Target::Reject)];
@@ -195,6 +198,22 @@ pub fn fixed_chains(family_table: FamilyTable, facts: &NodeFacts) -> BTreeMap<St
             BTreeMap::from([(names.forward(), forward), (names.reject(), reject)])
         }
     }
+}
+
+fn mark_rule() -> Rule {
+    Rule::default().with_target(Target::Mark { value: MASQUERADE_MARK, mask: MASQUERADE_MARK })
+}
+
+/// Marks every client for masquerading, except the node and those `behind` it. An endpoint's chain may clear the mark.
+fn routed_client_rules(behind: &[IpNet]) -> Vec<Rule> {
+    let own = Rule { source_local: true, ..Rule::commented("client on this node") };
+    let mut rules = vec![own.with_target(Target::Return)];
+    for net in behind {
+        let source = Some(NetMatch { negated: false, net: *net });
+        rules.push(Rule { source, ..Rule::commented("client behind this node") }.with_target(Target::Return));
+    }
+    rules.push(mark_rule());
+    rules
 }
 
 fn postrouting_rules(family: Family, facts: &NodeFacts) -> Vec<Rule> {

@@ -2,7 +2,7 @@
 //!
 //! The endpoints have already been selected in the [`PortPlan`].
 
-use crate::iptables::rule::{NetMatch, Recent, Rule, Target, scaled_probability};
+use crate::iptables::rule::{MASQUERADE_MARK, NetMatch, Recent, Rule, Target, scaled_probability};
 use crate::iptables::{FamilyRules, SharedChain};
 use crate::service::{Backend, PortPlan, Protocol};
 use crate::{Family, NodeFacts};
@@ -148,12 +148,16 @@ impl PortCompiler<'_> {
     /// node, and the reply must return through this one.
     fn masquerade_rules(&self) -> Vec<Rule> {
         let external_sources = self.facts.local_cidr(self.family).map(|net| NetMatch { negated: true, net });
-        if !self.facts.masquerade_all && external_sources.is_none() {
+        let chain = if self.facts.networks_behind(self.family).is_some() {
+            self.facts.names.mark_routed()
+        } else if self.facts.masquerade_all || external_sources.is_some() {
+            self.facts.names.mark_masq()
+        } else {
             return Vec::new();
-        }
+        };
         let source = external_sources.filter(|_| !self.facts.masquerade_all);
         let rule = |ip: &IpAddr| Rule { source, destination: Some(host_net(*ip)), ..self.match_port("cluster IP") };
-        self.plan.cluster_ips.iter().map(|ip| rule(ip).jump(&self.facts.names.mark_masq())).collect()
+        self.plan.cluster_ips.iter().map(|ip| rule(ip).jump(&chain)).collect()
     }
 
     fn balancing_rules(&self, endpoints: &[Backend]) -> Vec<Rule> {
@@ -182,7 +186,37 @@ impl PortCompiler<'_> {
         let hairpin = Rule { source: Some(host_net(endpoint.ip())), ..Rule::commented(&self.plan.name) };
         let recent = self.plan.affinity_seconds.map(|_| Recent::Set(self.endpoint_chain(endpoint)));
         let rewrite = Rule { protocol: Some(self.plan.protocol), recent, ..Rule::commented(&self.plan.name) };
-        vec![hairpin.jump(&self.facts.names.mark_masq()), rewrite.with_target(Target::Dnat(endpoint))]
+        let mut rules = self.unmark_rules(endpoint.ip());
+        rules.extend([hairpin.jump(&self.facts.names.mark_masq()), rewrite.with_target(Target::Dnat(endpoint))]);
+        rules
+    }
+
+    /// Returns the rules that keep the address of a ClusterIP's client if the endpoint replies through this node anyway.
+    fn unmark_rules(&self, endpoint: IpAddr) -> Vec<Rule> {
+        let behind = self.facts.networks_behind(self.family).unwrap_or_default();
+        if !behind.iter().any(|net| net.contains(&endpoint)) {
+            return Vec::new();
+        }
+        let unmark = |ip: &IpAddr| {
+            Rule { destination: Some(host_net(*ip)), ..Rule::commented("endpoint behind this node") }
+                .with_target(Target::Mark { value: 0, mask: MASQUERADE_MARK })
+        };
+        self.plan.cluster_ips.iter().map(unmark).collect()
+    }
+
+    /// Returns the rules that serve the host's guests like the node itself if it has no endpoint for them.
+    fn guest_rules(&self) -> Vec<Rule> {
+        if !self.plan.local.is_empty() || self.plan.cluster.is_empty() {
+            return Vec::new();
+        }
+        let text = format!("guest traffic for {} external destinations", self.plan.name);
+        let mut rules = Vec::new();
+        for net in self.facts.guest_networks(self.family) {
+            let from_guest = Rule { source: Some(NetMatch { negated: false, net }), ..Rule::commented(&text) };
+            rules.push(from_guest.clone().jump(&self.facts.names.mark_masq()));
+            rules.push(from_guest.jump(&self.cluster_chain()));
+        }
+        rules
     }
 
     fn external_rules(&self) -> Vec<Rule> {
@@ -207,6 +241,7 @@ impl PortCompiler<'_> {
             if !self.plan.cluster.is_empty() {
                 rules.push(local("route").jump(&self.cluster_chain()));
             }
+            rules.extend(self.guest_rules());
         } else {
             rules.push(Rule::commented(&format!("masquerade traffic for {name} external destinations")).jump(&mark));
         }

@@ -269,7 +269,7 @@ impl Tracer<'_> {
     fn describe_target(&self, family_table: FamilyTable, target: &Target) -> String {
         match target {
             Target::None => "records the client for session affinity".to_owned(),
-            Target::Mark { mask: 0, .. } => "clears the masquerade mark".to_owned(),
+            Target::Mark { mask: 0, .. } | Target::Mark { value: 0, .. } => "clears the masquerade mark".to_owned(),
             Target::Mark { value, .. } => format!("marks the packet for masquerading ({value:#x})"),
             Target::MarkServiceFlow => MARKS_SERVICE_FLOW.to_owned(),
             Target::Jump(next) if self.observed.has_chain(family_table, next) => format!("jumps to {next}"),

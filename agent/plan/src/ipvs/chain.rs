@@ -159,6 +159,7 @@ const GUARD: &str = "FAIRLEAD-GUARD";
 const MARK: &str = "FAIRLEAD-MARK";
 const MARK_NODE: &str = "FAIRLEAD-MARK-NODE";
 const POSTROUTING: &str = "FAIRLEAD-POSTROUTING";
+const ROUTED: &str = "FAIRLEAD-ROUTED";
 const INPUT: &str = "FAIRLEAD-INPUT";
 const OUTPUT: &str = "FAIRLEAD-OUTPUT";
 const FORWARD: &str = "FAIRLEAD-FORWARD";
@@ -178,7 +179,48 @@ fn rule(matches: &[Match], target: Target) -> Rule {
 /// The rules of each chain, keyed by table and chain name.
 pub type Chains = BTreeMap<(Table, String), Vec<Rule>>;
 
-/// Returns Fairlead's chains for `family`.
+/// A rule as it is installed. It may have a condition that [`Match`], which is released, cannot express.
+pub(super) struct InstalledRule {
+    pub(super) rule: Rule,
+    /// Matches only connections between two other hosts whose destination was in this range before IPVS translated it.
+    pub(super) forwarded_from: Option<IpNet>,
+}
+
+impl InstalledRule {
+    /// See [`Rule::render`].
+    pub(super) fn render(&self, family: Family) -> String {
+        let rest = self.rule.render(family);
+        let Some(range) = self.forwarded_from else { return rest };
+        format!("-m conntrack --ctorigdst {range} -m addrtype ! --src-type LOCAL ! --dst-type LOCAL {rest}")
+    }
+}
+
+/// Returns [`chains`], and the rules that masquerade clients that route a Service range to this node.
+pub(super) fn installed_chains(family: Family, facts: &NodeFacts) -> BTreeMap<(Table, String), Vec<InstalledRule>> {
+    let plain = |rules: Vec<Rule>| -> Vec<InstalledRule> {
+        rules.into_iter().map(|rule| InstalledRule { rule, forwarded_from: None }).collect()
+    };
+    let mut all: BTreeMap<_, _> = chains(family, facts).into_iter().map(|(name, rules)| (name, plain(rules))).collect();
+    let Some(behind) = facts.networks_behind(family) else { return all };
+
+    let mut routed = Vec::new();
+    for net in behind {
+        routed.push(rule(&[Match::From(*net)], Target::Return));
+        routed.push(rule(&[Match::To(*net)], Target::Return));
+    }
+    routed.push(rule(&[], Target::Mark));
+    all.insert((Table::Nat, ROUTED.to_owned()), plain(routed));
+
+    let postrouting = all.entry((Table::Nat, POSTROUTING.to_owned())).or_default();
+    for range in facts.service_cidrs.iter().filter(|range| Family::from_ip(range.addr()) == family) {
+        let jump = InstalledRule { rule: rule(&[], Target::Jump(ROUTED)), forwarded_from: Some(range.trunc()) };
+        // The first rule returns for the packets that IPVS did not translate.
+        postrouting.insert(1, jump);
+    }
+    all
+}
+
+/// Returns Fairlead's chains for `family`, as far as a [`Rule`] can express them.
 #[must_use]
 pub fn chains(family: Family, facts: &NodeFacts) -> Chains {
     use Match::{In, New, NotIn, Tcp};
@@ -197,10 +239,11 @@ pub fn chains(family: Family, facts: &NodeFacts) -> Chains {
         reject_if_in(Set::Refused, MATCH_DST_PORT),
         drop_if(In(Set::Dropped, MATCH_DST_PORT)),
     ];
+    let allow = if facts.host.leave_firewall_closed { Target::Return } else { Target::Accept };
+    input.extend(guest_rules(family, facts, allow));
     let from_outside = [&external_sources[..], &[New, In(Set::OutsideDropped, MATCH_DST_PORT)]].concat();
     input.push(rule(&from_outside, Target::Drop));
     // On hosts that deny input by default, let served frontends through to IPVS and health checks through to the agent.
-    let allow = if facts.host.leave_firewall_closed { Target::Return } else { Target::Accept };
     input.extend([Set::Served, Set::Health].map(|set| rule(&[In(set, MATCH_DST_PORT)], allow)));
     if family == Family::V4 {
         // Queries to the node-local resolver. In the other modes the accept chain covers them.
@@ -217,14 +260,18 @@ pub fn chains(family: Family, facts: &NodeFacts) -> Chains {
         mark.push(rule(&[sources, &[In(Set::ClusterIps, MATCH_DST)]].concat(), Target::Mark));
     }
     mark.push(rule(&[In(Set::Masquerade, MATCH_DST_PORT)], Target::Mark));
+    mark.extend(guest_rules(family, facts, Target::Mark));
     // The node's own traffic counts as internal, but without masquerading the reply might not return by the same path.
     let mut node_mark =
         [Set::Local, Set::OutsideDropped].map(|set| rule(&[In(set, MATCH_DST_PORT)], Target::Mark)).to_vec();
     if facts.host.multihomed.contains(&family) && external_sources.is_empty() {
         node_mark.push(rule(&[In(Set::ClusterIps, MATCH_DST)], Target::Mark));
     }
+    // The virtual server for external clients outlives the last local endpoint while that drains.
+    let mut outside = guest_rules(family, facts, Target::Return);
+    outside.push(rule(&[&external_sources[..], &[New]].concat(), Target::TakeMark(Set::Local)));
     let all = [
-        ((Table::Mangle, OUTSIDE), vec![rule(&[&external_sources[..], &[New]].concat(), Target::TakeMark(Set::Local))]),
+        ((Table::Mangle, OUTSIDE), outside),
         ((Table::Mangle, GUARD), vec![source_range_drop, drop_if(In(Set::Dropped, MATCH_DST_PORT))]),
         ((Table::Nat, MARK), mark),
         ((Table::Nat, MARK_NODE), node_mark),
@@ -235,6 +282,12 @@ pub fn chains(family: Family, facts: &NodeFacts) -> Chains {
         ((Table::Filter, REJECT), vec![rule(&[Tcp], Target::Reset), rule(&[], Target::Reject)]),
     ];
     all.into_iter().map(|((table, name), rules)| ((table, name.to_owned()), rules)).collect()
+}
+
+/// Applies `target` to the host's guests at the frontends that drop external clients. They are served like the node.
+fn guest_rules(family: Family, facts: &NodeFacts, target: Target) -> Vec<Rule> {
+    let from_guest = |net| rule(&[Match::From(net), Match::In(Set::OutsideDropped, MATCH_DST_PORT)], target);
+    facts.guest_networks(family).map(from_guest).collect()
 }
 
 fn unallocated_rules(family: Family, facts: &NodeFacts) -> impl Iterator<Item = Rule> {

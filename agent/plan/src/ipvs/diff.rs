@@ -62,14 +62,14 @@ fn conflicting_cluster_ips(
 }
 
 fn fixed_state(family: Family, facts: &NodeFacts) -> FamilyState {
-    let lines = |rules: Vec<chain::Rule>| rules.iter().map(|rule| rule.render(family)).collect();
+    let lines = |rules: Vec<chain::InstalledRule>| rules.iter().map(|rule| rule.render(family)).collect();
     let mut jumps: BTreeMap<(Table, String), Vec<String>> = BTreeMap::new();
     for (table, from, to) in JUMPS {
         jumps.entry((table, from.to_owned())).or_default().push(chain::render_jump(to));
     }
     FamilyState {
         sets: Set::ALL.into_iter().map(|set| (set, BTreeMap::new())).collect(),
-        chains: chain::chains(family, facts).into_iter().map(|(name, rules)| (name, lines(rules))).collect(),
+        chains: chain::installed_chains(family, facts).into_iter().map(|(name, rules)| (name, lines(rules))).collect(),
         jumps,
     }
 }

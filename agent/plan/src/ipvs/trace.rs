@@ -7,11 +7,12 @@
 //! Invariant: an unrecognized rule in one of Fairlead's chains yields [`TraceOutcome::Unknown`].
 
 use crate::iptables::rule::MASQUERADE_MARK;
-use crate::ipvs::chain::{self, JUMPS, Match, Rule, Table, Target};
+use crate::ipvs::chain::{self, InstalledRule, JUMPS, Match, Table, Target};
 use crate::ipvs::{Element, IpvsState, Set, VirtualServer, VirtualServerId, server};
 use crate::service::Protocol;
 use crate::trace::{MARKS_SERVICE_FLOW, Packet, PacketTrace, RuleLocation, TraceOutcome, TraceRecorder, is_local};
 use crate::{Family, NodeFacts};
+use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
@@ -22,7 +23,7 @@ const MAX_JUMP_DEPTH: usize = 16;
 #[must_use]
 pub fn trace(observed: &IpvsState, facts: &NodeFacts, packets: &[Packet]) -> Vec<PacketTrace> {
     let known_rules = Family::ALL.map(|family| {
-        let rules = chain::chains(family, facts).into_values().flatten();
+        let rules = chain::installed_chains(family, facts).into_values().flatten();
         (family, rules.map(|rule| (rule.render(family), rule)).collect())
     });
     let known_rules = BTreeMap::from(known_rules);
@@ -59,7 +60,7 @@ struct Tracer<'a> {
     packet: &'a Packet,
     family: Family,
     /// The rules that Fairlead writes, keyed by their text.
-    known_rules: &'a BTreeMap<Family, BTreeMap<String, Rule>>,
+    known_rules: &'a BTreeMap<Family, BTreeMap<String, InstalledRule>>,
     recorder: TraceRecorder,
 }
 
@@ -167,12 +168,14 @@ impl Tracer<'_> {
         let hook_label = format!("{} {hook}", table.name());
         for line in lines.into_iter().flatten() {
             let location = RuleLocation { hook: &hook_label, chain: name, rule: line };
-            let Some(rule) = known_rules.get(&self.family).and_then(|rules| rules.get(line)).filter(|_| depth > 0)
+            let Some(installed) = known_rules.get(&self.family).and_then(|rules| rules.get(line)).filter(|_| depth > 0)
             else {
                 self.recorder.record_step(location, "unknown rule: cannot determine its effect", state.probability);
                 return Verdict::End(TraceOutcome::Unknown);
             };
-            if !rule.matches.iter().all(|condition| self.matches(condition, state)) {
+            let rule = &installed.rule;
+            let is_in_scope = installed.forwarded_from.is_none_or(|range| self.is_forwarded_from(range, state));
+            if !is_in_scope || !rule.matches.iter().all(|condition| self.matches(condition, state)) {
                 continue;
             }
             let set_mark = if let Target::TakeMark(set) = rule.target { self.lookup_mark(set, state) } else { None };
@@ -205,6 +208,13 @@ impl Tracer<'_> {
     fn lookup_mark(&self, set: Set, state: &PacketState) -> Option<u32> {
         let element = Element::Port(state.destination.ip(), self.packet.protocol, state.destination.port());
         self.elements(set)?.get(&element).copied()
+    }
+
+    /// See [`InstalledRule::forwarded_from`].
+    fn is_forwarded_from(&self, range: IpNet, state: &PacketState) -> bool {
+        range.contains(&self.packet.destination.ip())
+            && !is_local(self.facts, self.packet.source)
+            && !is_local(self.facts, state.destination.ip())
     }
 
     fn matches(&self, condition: &Match, state: &PacketState) -> bool {

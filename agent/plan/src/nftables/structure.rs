@@ -44,6 +44,9 @@ const SRCNAT: i32 = 100;
 const FIRST_NAT: i32 = -199;
 const LAST_NAT: i32 = 1_000;
 
+const NODE_PORT_KEY: &str = "meta l4proto . th dport";
+const MASQUERADE: &str = "masquerade fully-random";
+
 /// The hash seed for Maglev. It is the same on every node, so a client reaches the same endpoint through any of them.
 const MAGLEV_SEED: &str = "0xf41e4d";
 
@@ -215,6 +218,13 @@ impl StructureBuilder<'_> {
         let reject = ["meta l4proto tcp reject with tcp reset", "reject"];
         chains.insert("reject-it".to_owned(), reject.map(str::to_owned).to_vec());
         chains.insert("masquerading".to_owned(), self.masquerading_rules());
+        if self.facts.guest_networks(self.family).next().is_some() {
+            chains.insert("guests".to_owned(), self.guest_rules());
+            chains.insert("masquerading-guests".to_owned(), self.guest_masquerading_rules());
+        }
+        if let Some(behind) = self.facts.networks_behind(self.family) {
+            chains.insert("masquerading-routed".to_owned(), self.routed_masquerading_rules(behind));
+        }
     }
 
     fn family_keyword(&self) -> &'static str {
@@ -287,22 +297,32 @@ impl StructureBuilder<'_> {
 
     fn services_rules(&self) -> Vec<String> {
         let (external, frontend) = (self.external_source_match(), self.frontend_key());
-        let dispatch = |key: &str, map: Set| {
-            format!(
-                "meta priority set {key} map @{} meta priority set meta priority map @pools meta priority & fff0:0 vmap @{PICKS}",
-                map.name()
-            )
-        };
-        let node_port = "meta l4proto . th dport";
-        vec![
+        let mut rules = self.jumps_for_guests("guests");
+        rules.extend([
             format!("{frontend} @dropped {external} drop"),
             format!("{external} {}", dispatch(&frontend, Set::Outside)),
             dispatch(&frontend, Set::Frontends),
             "fib daddr type != local return".to_owned(),
             format!("{} daddr {} return", self.family_keyword(), self.loopback()),
-            format!("{node_port} @dropped-node-ports {external} drop"),
-            format!("{external} {}", dispatch(node_port, Set::OutsideNodePorts)),
-            dispatch(node_port, Set::NodePorts),
+            format!("{NODE_PORT_KEY} @dropped-node-ports {external} drop"),
+            format!("{external} {}", dispatch(NODE_PORT_KEY, Set::OutsideNodePorts)),
+            dispatch(NODE_PORT_KEY, Set::NodePorts),
+        ]);
+        rules
+    }
+
+    /// Returns the rules that send the packets of the host's guests to `chain`.
+    fn jumps_for_guests(&self, chain: &str) -> Vec<String> {
+        let jump = |net| format!("{} saddr {} jump {chain}", self.family_keyword(), render_net(net));
+        self.facts.guest_networks(self.family).map(jump).collect()
+    }
+
+    /// Lets a guest reach every endpoint of a frontend at which external clients are dropped.
+    fn guest_rules(&self) -> Vec<String> {
+        let frontend = self.frontend_key();
+        vec![
+            format!("{frontend} @dropped {}", dispatch(&frontend, Set::Frontends)),
+            format!("{} {}", self.node_port_match("dropped-node-ports"), dispatch(NODE_PORT_KEY, Set::NodePorts)),
         ]
     }
 
@@ -375,36 +395,74 @@ impl StructureBuilder<'_> {
 
     fn masquerading_rules(&self) -> Vec<String> {
         let ip = self.family_keyword();
-        let masquerade = "masquerade fully-random";
-        let mut rules = vec![format!("{ip} saddr . {ip} daddr @hairpins {masquerade}")];
+        let mut rules = vec![format!("{ip} saddr . {ip} daddr @hairpins {MASQUERADE}")];
         for net in self.facts.host.container_networks(self.family).map(render_net) {
-            rules.push(format!("{} {ip} saddr {net} {ip} daddr {net} {masquerade}", service_flow_match()));
+            rules.push(format!("{} {ip} saddr {net} {ip} daddr {net} {MASQUERADE}", service_flow_match()));
         }
         let cluster = format!("ct original {ip} daddr @cluster-ips");
         match self.facts.local_cidr(self.family) {
-            _ if self.facts.masquerade_all => rules.push(format!("{cluster} {masquerade}")),
-            Some(cidr) => rules.push(format!("{cluster} {ip} saddr != {} {masquerade}", render_net(cidr))),
+            _ if self.facts.masquerade_all => rules.push(format!("{cluster} {MASQUERADE}")),
+            Some(cidr) => rules.push(format!("{cluster} {ip} saddr != {} {MASQUERADE}", render_net(cidr))),
             None if self.facts.host.multihomed.contains(&self.family) => {
-                rules.push(format!("{cluster} fib saddr type local {masquerade}"));
+                rules.push(format!("{cluster} fib saddr type local {MASQUERADE}"));
             }
             None => {}
         }
+        if self.facts.networks_behind(self.family).is_some() {
+            rules.push(format!("{cluster} fib saddr type != local jump masquerading-routed"));
+        }
         rules.push(format!("{cluster} return"));
-        let match_original_destination = |protocol: Protocol, set_name: &str| {
-            let address =
-                if set_name.ends_with("node-ports") { String::new() } else { format!("ct original {ip} daddr . ") };
-            format!("meta l4proto {} {address}meta l4proto . ct original proto-dst @{set_name}", protocol.name())
-        };
+        rules.extend(self.jumps_for_guests("masquerading-guests"));
         for set_names in [["masqueraded", "local-policy"], ["masqueraded-node-ports", "local-policy-node-ports"]] {
             for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
-                let [always, local] = set_names.map(|set_name| match_original_destination(protocol, set_name));
-                rules.push(format!("{always} {masquerade}"));
-                rules.push(format!("{local} fib saddr type local {masquerade}"));
+                let [always, local] = set_names.map(|set_name| self.original_frontend_match(protocol, set_name));
+                rules.push(format!("{always} {MASQUERADE}"));
+                rules.push(format!("{local} fib saddr type local {MASQUERADE}"));
                 rules.push(format!("{local} return"));
             }
         }
         rules
     }
+
+    /// Matches the connections whose destination before DNAT is in a set of frontends or of NodePorts.
+    fn original_frontend_match(&self, protocol: Protocol, set_name: &str) -> String {
+        let ip = self.family_keyword();
+        let address =
+            if set_name.ends_with("node-ports") { String::new() } else { format!("ct original {ip} daddr . ") };
+        format!("meta l4proto {} {address}meta l4proto . ct original proto-dst @{set_name}", protocol.name())
+    }
+
+    /// Masquerades the connections that [`Self::guest_rules`] send to other nodes, which may have no route to a guest.
+    fn guest_masquerading_rules(&self) -> Vec<String> {
+        let mut rules = Vec::new();
+        for set_name in ["dropped", "dropped-node-ports"] {
+            for protocol in [Protocol::Tcp, Protocol::Udp, Protocol::Sctp] {
+                let frontend = self.original_frontend_match(protocol, set_name);
+                rules.push(format!("{} {frontend} {MASQUERADE}", service_flow_match()));
+            }
+        }
+        rules
+    }
+
+    /// Masquerades a forwarded ClusterIP connection unless one of its ends is `behind` the host.
+    fn routed_masquerading_rules(&self, behind: &[IpNet]) -> Vec<String> {
+        let ip = self.family_keyword();
+        let mut rules = Vec::new();
+        for net in behind.iter().copied().map(render_net) {
+            rules.push(format!("{ip} saddr {net} return"));
+            rules.push(format!("{ip} daddr {net} return"));
+        }
+        rules.push(MASQUERADE.to_owned());
+        rules
+    }
+}
+
+/// Looks `key` up in a `map` of pools, and continues in the chain of the pool's class.
+fn dispatch(key: &str, map: Set) -> String {
+    format!(
+        "meta priority set {key} map @{} meta priority set meta priority map @pools meta priority & fff0:0 vmap @{PICKS}",
+        map.name()
+    )
 }
 
 /// Clears the pool tag. Connections of other programs keep their `meta priority`.
