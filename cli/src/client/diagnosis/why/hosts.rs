@@ -7,14 +7,18 @@ use crate::client::diagnosis::findings::Finding;
 use fairlead_proto::model::host::affects;
 use fairlead_proto::v1::{HostCondition, HostConditionState, NodeProgress};
 
-/// Returns the failing conditions, and a warning about hosts that were not fully examined.
+/// Returns the failing conditions, the warnings that name the Service, and one about hosts that were not fully examined.
 pub fn check_host_conditions(facts: &ServiceFacts) -> Vec<Finding> {
     let service = facts.path();
     let (mut failing, mut unexamined) = (Vec::new(), Vec::new());
+    let mut warnings = Vec::new();
     for node in facts.nodes.iter().filter(|node| node.live) {
         let applicable = || node.host_conditions.iter().filter(|condition| affects(condition, &service));
         let failed = applicable().filter(|condition| condition.state() == HostConditionState::Failing);
         failing.extend(failed.map(|condition| (node, condition)));
+        // A warning without a list of Services is about the host, and is left to `check`.
+        let warned = applicable().filter(|it| it.state() == HostConditionState::Warning && !it.services.is_empty());
+        warnings.extend(warned.map(|condition| (node, condition)));
         if is_unreported(node) || applicable().any(|condition| condition.state() == HostConditionState::Unknown) {
             unexamined.push(node);
         }
@@ -39,6 +43,7 @@ pub fn check_host_conditions(facts: &ServiceFacts) -> Vec<Finding> {
             "fairlead check",
         ));
     }
+    findings.extend(warnings.iter().take(MAX_LISTED).map(to_finding));
     if !unexamined.is_empty() {
         let text = format!("the host network was not fully examined on {}", format_node_names(&unexamined));
         findings.push(Finding::unexamined(text, "fairlead check"));
