@@ -58,7 +58,11 @@ impl Reporter {
 
     /// Removes the condition of this type.
     pub(crate) fn remove_condition(&self, name: &str) {
-        self.0.send_modify(|report| report.conditions.retain(|condition| condition.r#type != name));
+        self.0.send_if_modified(|report| {
+            let count = report.conditions.len();
+            report.conditions.retain(|condition| condition.r#type != name);
+            report.conditions.len() != count
+        });
     }
 
     /// Like [`Self::set_conditions`], but also replaces the overlaps and the additional addresses in the same update.

@@ -11,8 +11,9 @@ use crate::host::forwarding::Forwarding;
 use crate::host::overlap::{self, Overlap};
 use crate::host::record::Record;
 use crate::host::settings::SettingsContext;
+use crate::host::topology::{self, Peers};
 use crate::host::usage::Usage;
-use crate::host::{Options, PublishedBySource, facts, source_routes};
+use crate::host::{Options, PublishedBySource, facts, reverse_path, source_routes};
 use crate::kernel::linux::{RouteSocket, in_namespace};
 use crate::kernel::network::Network;
 use crate::plan::published::PublishedPort;
@@ -37,6 +38,8 @@ pub struct Inputs {
     pub published: watch::Receiver<PublishedBySource>,
     /// Published ports that were found in the host's NAT rules.
     pub discovered: watch::Receiver<Vec<PublishedPort>>,
+    /// What is behind the host.
+    pub(super) topology: topology::Tracker,
 }
 
 /// The channels that [`HostController`] publishes to.
@@ -79,7 +82,7 @@ pub struct HostController {
     /// The host's networks and addresses that overlap the Service ranges.
     overlaps: Vec<Overlap>,
     /// The other nodes' addresses.
-    peers: BTreeSet<IpAddr>,
+    peers: Peers,
     /// The ranges of the whole pod network; empty unless this node is part of it.
     pod_network: Vec<IpNet>,
     /// The internal source ranges that the agent's flags give.
@@ -109,7 +112,7 @@ impl HostController {
             disk: DiskWorker::new("saving host.json in the state directory".into(), DISK_WAIT),
             network: Arc::default(),
             overlaps: Vec::new(),
-            peers: BTreeSet::new(),
+            peers: Peers::default(),
             pod_network: Vec::new(),
             configured_cidrs: None,
             service_cidrs: Vec::new(),
@@ -130,14 +133,14 @@ impl HostController {
 
     /// Waits until an input changes. Cancel safe.
     pub async fn changed(&mut self) {
-        let Inputs { network, servers, published, discovered } = &mut self.inputs;
+        let Inputs { network, servers, published, discovered, topology } = &mut self.inputs;
         // A closed channel never changes again, and is ignored.
         tokio::select! {
             Ok(()) = network.changed() => {}
             Ok(()) = servers.changed() => {}
             Ok(()) = published.changed() => {}
             Ok(()) = discovered.changed() => {}
-            else => std::future::pending().await,
+            () = topology.changed() => {}
         }
         self.facts_are_stale = true;
     }
@@ -167,8 +170,7 @@ impl HostController {
     /// Takes the other nodes' addresses and the pod network from the view. A change makes the facts stale.
     fn read_nodes(&mut self, view: &NodeView, facts: &NodeFacts) {
         let others = view.nodes.values().filter(|node| node.name != facts.node_name);
-        let peers: BTreeSet<IpAddr> =
-            others.flat_map(|node| &node.addresses).filter_map(|text| text.parse().ok()).collect();
+        let peers = Peers::new(others);
 
         // A node is part of the pod network once it has a range of its own.
         let own = view.nodes.get(&facts.node_name).and_then(pod_network::of_item).filter(|own| !own.cidrs.is_empty());
@@ -189,6 +191,7 @@ impl HostController {
         if after.node_ips != before.node_ips
             || after.local_cidrs != before.local_cidrs
             || with_old_published != before.host
+            || after.host.topology() != before.host.topology()
         {
             return Invalidated::Everything;
         }
@@ -211,9 +214,10 @@ impl HostController {
 
         // Service rules must not capture the addresses of real hosts.
         self.overlaps = overlap::find(&network, &facts.service_cidrs, &servers);
-        facts::protect(&mut facts.host, &self.overlaps, &facts.service_cidrs, &self.peers);
+        facts::protect(&mut facts.host, &self.overlaps, &facts.service_cidrs, &self.peers.all);
         if self.options.is_ipvs {
-            facts.host.other_hosts = facts::infrastructure(&network).chain(servers).chain(self.peers.clone()).collect();
+            facts.host.other_hosts =
+                facts::infrastructure(&network).chain(servers).chain(self.peers.all.clone()).collect();
         }
         facts.host.multihomed = facts::multihomed(&network);
 
@@ -226,6 +230,8 @@ impl HostController {
         let configured = self.configured_cidrs.get_or_insert_with(|| facts.local_cidrs.clone());
         facts.local_cidrs = configured.iter().chain(&self.pod_network).copied().collect();
 
+        let advertised = self.advertised();
+        self.inputs.topology.update(&network, &advertised, &self.peers, &mut self.record.topology, facts);
         self.derive_transit_guards(&mut facts.host);
     }
 
@@ -383,6 +389,12 @@ impl HostController {
                 has_changed
             });
         }
+        match in_namespace(namespace, || settings.check_reverse_path()) {
+            Ok(Some(condition)) => host_conditions.push(condition),
+            _ => self.outputs.reporter.remove_condition(reverse_path::CONDITION),
+        }
+        let endpoints = usage.own_addresses.values().flat_map(|addresses| addresses.keys());
+        self.inputs.topology.note_endpoints(endpoints, &self.network, &mut self.record.topology);
         host_conditions.push(conditions::service_range(&self.overlaps, &usage.conflicts));
         host_conditions
     }
@@ -402,7 +414,7 @@ impl HostController {
         let context = Context {
             network: self.network.clone(),
             node_ips: facts.node_ips.clone(),
-            peers: self.peers.clone(),
+            peers: self.peers.all.clone(),
             published: self.record.published.values().flatten().copied().collect(),
             is_ipvs: self.options.is_ipvs,
         };
@@ -414,7 +426,7 @@ impl HostController {
         let (usage, _) = &*self.outputs.firewall.borrow();
         let host = HostState {
             network: self.network.clone(),
-            peers: self.peers.clone(),
+            peers: self.peers.all.clone(),
             families: self.families.clone(),
             guards: facts.host.transit_guards.clone(),
             forwarded: usage.forwarded.iter().take(conditions::MAX_SERVICES).cloned().collect(),

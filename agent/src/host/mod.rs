@@ -3,7 +3,7 @@
 //! `watch` monitors the network, and [`HostController`] derives the facts for rule planning from it and applies
 //! `settings`. `firewall` keeps Service traffic accepted and finds the rules that still block it. [`DnsAddress`] keeps
 //! the node-local DNS address, `bridges` the rules that Linux bridges need, and `source_routes` those for policy
-//! routing. All of them publish `conditions`.
+//! routing. All of them publish `conditions`. `topology` finds out which clients must be masqueraded.
 //!
 //! Invariant: traffic that is not for a Service behaves as it would without the agent, and [`clean`] undoes every
 //! change. The exception is IPVS mode with a pod network, which turns on `ip_forward` and leaves it on.
@@ -19,12 +19,14 @@ pub(crate) mod hangs;
 mod local_networks;
 pub mod overlap;
 mod record;
+mod reverse_path;
 pub mod routes;
 pub mod ruleset;
 mod server_names;
 mod settings;
 mod source_routes;
 mod strict_arp;
+mod topology;
 pub mod usage;
 mod watch;
 
@@ -129,11 +131,14 @@ impl Host {
         let record = Record::load(&options.state_dir);
         let published = channel::Sender::new(saved_published_ports(&record));
         let discovered = channel::Sender::new(record.discovered.clone());
+        let (topology, prober) = topology::Tracker::new(options.namespace.clone(), &record.topology);
+        tasks.spawn_infallible("return paths", prober.run(cancel.clone()));
         let inputs = Inputs {
             network,
             servers: names.subscribe(),
             published: published.subscribe(),
             discovered: discovered.subscribe(),
+            topology,
         };
 
         // Three tasks maintain rules of their own. The controller feeds each through a channel, and all of them add

@@ -1,9 +1,10 @@
 //! The file `host.json` in the state directory.
 //!
 //! It records the host settings that the agent changed, so that a later run can distinguish them from an
-//! administrator's and `agent cleanup` can undo them. It also stores the last known published ports.
+//! administrator's and `agent cleanup` can undo them. It also stores the last known published ports and topology.
 
 use crate::host::forwarding::EnabledForwarding;
+use crate::host::topology::Learned;
 use crate::plan::published::PublishedPort;
 use fairlead_proto::fs::AtomicFile;
 use serde::{Deserialize, Serialize};
@@ -38,6 +39,8 @@ pub struct Record {
     pub published: BTreeMap<String, Vec<PublishedPort>>,
     /// Published ports that were found in the host's NAT rules.
     pub discovered: Vec<PublishedPort>,
+    /// What is known of the networks behind the host.
+    pub topology: Learned,
 }
 
 impl Record {

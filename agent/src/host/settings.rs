@@ -6,8 +6,8 @@ use crate::host::forwarding::{EnabledForwarding, Forwarding};
 use crate::host::record::Record;
 use crate::host::usage::Usage;
 use crate::host::watch::{BRIDGE_NETFILTER, CONNTRACK_LIBERAL};
-use crate::host::{routes, source_routes};
-use crate::kernel::linux::{RouteSocket, sysctl};
+use crate::host::{reverse_path, routes, source_routes};
+use crate::kernel::linux::{RouteSocket, routing_rules, sysctl};
 use crate::kernel::network::Network;
 use crate::plan::{Family, NodeFacts};
 use fairlead_proto::v1::HostCondition;
@@ -129,6 +129,16 @@ impl SettingsContext<'_> {
             addresses.extend(all.filter(|ip| self.families.contains(&Family::from_ip(*ip))));
         }
         source_routes::apply(self.network, &addresses, &mut record.src_valid_mark)
+    }
+
+    /// Returns the warning about strict reverse path filtering, if it applies.
+    pub fn check_reverse_path(&self) -> Option<HostCondition> {
+        if self.usage.external_ips.is_empty() {
+            return None;
+        }
+        // The condition of the source routes reports a failure to list the rules.
+        let rules = routing_rules::list().ok()?;
+        reverse_path::Filter::read(self.network).condition(self.network, &rules, &self.usage.external_ips)
     }
 
     /// Makes conntrack accept TCP segments that are outside the window.

@@ -2,6 +2,7 @@
 
 use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::host::forwarding::Forwarding;
+use crate::host::reverse_path;
 use crate::kernel::linux::{NetworkWatch, RouteSocket, sysctl};
 use crate::kernel::network::{Network, parse_resolvers};
 use fairlead_proto::lock::MutexExt as _;
@@ -34,6 +35,7 @@ struct Sysctls {
     forwarding: Forwarding,
     conntrack_liberal: Option<i64>,
     bridge_netfilter: Option<i64>,
+    reverse_path: reverse_path::Filter,
 }
 
 impl Sysctls {
@@ -42,6 +44,7 @@ impl Sysctls {
             forwarding: Forwarding::read(network),
             conntrack_liberal: sysctl::read(CONNTRACK_LIBERAL),
             bridge_netfilter: sysctl::read(BRIDGE_NETFILTER),
+            reverse_path: reverse_path::Filter::read(network),
         }
     }
 }

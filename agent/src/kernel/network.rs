@@ -144,6 +144,14 @@ impl Network {
         covering.max_by_key(|route| (route.destination.prefix_len(), Reverse(route.metric)))
     }
 
+    /// The interfaces through which a route leaves. Those of a multipath route follow from its gateways.
+    pub(crate) fn interfaces_of(&self, route: &Route) -> Vec<u32> {
+        if route.interface != 0 {
+            return vec![route.interface];
+        }
+        route.gateways.iter().filter_map(|gateway| self.connected(*gateway)).map(|own| own.interface).collect()
+    }
+
     /// True if an interface is a container engine's bridge.
     #[must_use]
     pub fn is_container_bridge(&self, interface: u32) -> bool {
