@@ -3,7 +3,7 @@
 from deploy.harness.network import FAMILIES, Subnet, family_of
 from deploy.harness.objects import write_workload
 from deploy.harness.system import Failure
-from deploy.test.hosts.case import DATABASE_PORT, LAN, REMOTE_PORT, only
+from deploy.test.hosts.case import DATABASE_PORT, EXTERNAL_RANGE, LAN, REMOTE_PORT, only
 from deploy.test.hosts.catalog import profile, with_newer_engines
 from deploy.test.hosts.engines import Docker, Podman, RootlessPodman, labels, publish
 from deploy.test.hosts.traffic import connect, flows, send, serve
@@ -73,6 +73,13 @@ def published_port(case, engine_type, proxies):
         paths += case.paths(dual_service) + from_containers(case, dual_service, neighbour)
         paths += case.to_cluster_ip(stranger, dual_service) + case.to_cluster_ip(dual, dual_service)
         paths += case.to_cluster_ip(stranger, remote)
+    # n1 has no endpoint of this Service.
+    external = EXTERNAL_RANGE[10]
+    spec = {"selector": {"app": "remote"}, "externalIPs": list(external.values()), "externalTrafficPolicy": "Local"}
+    case.cluster.create_services("far", **spec)
+    for container in (neighbour, stranger):
+        to_far = flows(f"{container.name} -> external IP with policy Local", container, external, 80, "remote")
+        paths += to_far if container is stranger and not proxies else only(4, to_far)
     case.expect_working("Service traffic", list(dict.fromkeys(paths)))
     case.expect_exit("connectivity test exits 0", 0, "connectivity", "test", "web")
     case.expect_node_dns("from containers", neighbour, stranger)
