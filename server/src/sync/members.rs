@@ -4,7 +4,6 @@
 //! Neither is part of a view, so the streams would not notice it through their deltas.
 
 use crate::raft::Consensus;
-use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -12,11 +11,11 @@ use tokio_util::sync::CancellationToken;
 pub(crate) async fn notify_changes(consensus: Consensus, changed: watch::Sender<()>, cancel: CancellationToken) {
     let mut snapshots = consensus.subscribe();
     let mut known_addresses = Vec::<String>::new();
-    let mut known_patience = Duration::ZERO;
+    let mut known_patience = 0;
     loop {
         let snapshot = snapshots.borrow_and_update().clone();
         let addresses = || snapshot.state.members().map(|member| &member.grpc_address);
-        let patience = snapshot.state.failover_patience();
+        let patience = snapshot.state.failover_patience_seconds();
         if !addresses().eq(&known_addresses) || patience != known_patience {
             known_addresses = addresses().cloned().collect();
             known_patience = patience;

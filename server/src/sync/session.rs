@@ -258,7 +258,7 @@ impl Session {
             cluster_domain: self.shared.cluster_domain.clone(),
             node_port_range: format!("{first}-{last}"),
             servers: snapshot.state.members().map(|member| member.grpc_address.clone()).collect(),
-            failover_patience_ms: u32::try_from(snapshot.state.failover_patience().as_millis()).unwrap_or(u32::MAX),
+            failover_patience_ms: snapshot.state.failover_patience_seconds() * 1_000,
         };
         self.outbound.send(encode_message(server_message::Kind::Welcome(welcome))).await
     }

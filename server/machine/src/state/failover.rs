@@ -7,7 +7,6 @@ use fairlead_proto::internal::v1::NodeOutage;
 use fairlead_proto::model::{Key, annotations, host};
 use fairlead_proto::v1::{AddressPool, FailoverSupport, Kind, Node, Pod};
 use std::net::{IpAddr, SocketAddr};
-use std::time::Duration;
 
 /// Maximum number of pods that [`State::tcp_endpoints_on_node`] examines.
 const MAX_EXAMINED_PODS: usize = 1_024;
@@ -19,14 +18,13 @@ impl State {
         host::stored_report(self.node(node)?).failover
     }
 
-    /// Returns how much longer than by default a host may be silent before anything is done about it.
+    /// Returns how many seconds longer than by default a host may be silent before anything is done about it.
     #[must_use]
-    pub fn failover_patience(&self) -> Duration {
+    pub fn failover_patience_seconds(&self) -> u32 {
         let namespace = self.get(&Key::new(Kind::Namespace, "", annotations::SETTINGS_NAMESPACE));
         let value =
             namespace.as_ref().and_then(|object| object.metadata().annotations.get(annotations::FAILOVER_PATIENCE));
-        let seconds = value.and_then(|value| annotations::parse_failover_patience(value)).unwrap_or(0);
-        Duration::from_secs(seconds.into())
+        value.and_then(|value| annotations::parse_failover_patience(value)).unwrap_or(0)
     }
 
     /// Returns true if the node answers ARP or NDP for at least one address.

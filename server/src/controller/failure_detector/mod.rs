@@ -110,7 +110,8 @@ impl FailureDetection {
             finished.extend(output_or_log("failure detection", joined));
         }
         let has_peers = self.consensus.is_leader_with_quorum(PEER_WINDOW) && self.consensus.members().len() > 1;
-        detector.patience = self.consensus.local_snapshot().state.failover_patience();
+        let patience_seconds = self.consensus.local_snapshot().state.failover_patience_seconds();
+        detector.patience = Duration::from_secs(patience_seconds.into());
         detector.observe(now, self.node_facts(server, own_host), has_peers);
         for task in finished {
             match task {
