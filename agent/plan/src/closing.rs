@@ -184,6 +184,15 @@ mod tests {
     }
 
     #[test]
+    fn unreachable_endpoint_keeps_its_connections_only_while_no_other_is_ready() {
+        let hostname = fairlead_proto::view::UNREACHABLE_HOSTNAME.into();
+        let unreachable = Endpoint { ready: false, serving: false, hostname, ..ready("10.0.0.1", 1) };
+        let closed = |endpoints: &[Endpoint]| closed(&ClosingServices::default(), &service("true", endpoints));
+        assert_eq!(closed(std::slice::from_ref(&unreachable)), [""; 0]);
+        assert_eq!(closed(&[unreachable, ready("10.0.0.2", 1)]), ["10.0.0.1:1"]);
+    }
+
+    #[test]
     fn departed_endpoint_expires() {
         let (mut tracker, empty) = (ClosingServices::default(), service("true", &[]));
         tracker.observe(&name(), Some(&service("true", &[ready("10.0.0.1", 1)])), 0);
