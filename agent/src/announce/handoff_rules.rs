@@ -9,7 +9,7 @@
 
 use crate::announce::filter_rules::NextHop;
 use crate::kernel::catalog::HANDOFF_CHAIN;
-use crate::kernel::keeper::{Chain, Jump, Position, Table, TableChain};
+use crate::kernel::keeper::{Chain, Jump, Position, Table, TableChain, needs_no_escaping};
 use crate::plan::Family;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -79,12 +79,6 @@ impl Handoffs {
         let jump = Jump { from: "PREROUTING", matches: String::new(), position: Position::Anywhere };
         Chain { name: HANDOFF_CHAIN, rules, jumps: vec![jump] }
     }
-}
-
-/// Linux allows quotes and backslashes in the name of an interface, which would end or change a rule.
-fn needs_no_escaping(name: &str) -> bool {
-    let is_plain = |byte: u8| byte.is_ascii_graphic() && !b"\"'\\".contains(&byte);
-    !name.is_empty() && name.bytes().all(is_plain)
 }
 
 #[cfg(test)]

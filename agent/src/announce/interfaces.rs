@@ -290,6 +290,12 @@ impl Interfaces {
         links.filter(|(_, link)| link.first_ipv4().is_some())
     }
 
+    /// Returns the names of those that are bridges.
+    pub fn bridges(&self) -> Vec<String> {
+        let bridges = self.external.values().filter(|link| link.kind == "bridge");
+        bridges.map(|link| link.name.clone()).collect()
+    }
+
     /// Returns the host's own addresses on these interfaces.
     pub fn addresses(&self) -> BTreeSet<IpAddr> {
         let routable = self.external.values().flat_map(Link::routable);

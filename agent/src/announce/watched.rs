@@ -18,6 +18,8 @@ pub(crate) struct WatchedAddress {
     pub(crate) interface: u32,
     /// The number of nodes that take the address over before this one.
     pub(crate) rank: usize,
+    /// Whether the holder says that its clients get no answer from an endpoint.
+    pub(crate) has_failing_clients: bool,
 }
 
 /// The result of testing an address through its holder.

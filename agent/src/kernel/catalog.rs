@@ -8,6 +8,8 @@ use crate::plan::host::{ACCEPT_CHAIN, DNS_CHAIN, DNS_TABLE, OUTLIER_TABLE};
 
 /// Refuses the unused ports of LoadBalancer addresses, and passes connections on to their former owners.
 pub(crate) const POOLS_TABLE: &str = "fairlead-pools";
+/// Answers the path probes that are not meant to reach an endpoint.
+pub(crate) const PROBES_TABLE: &str = "fairlead-probes";
 /// Makes Services work behind a bridge with `br_netfilter`.
 pub(crate) const BRIDGES_TABLE: &str = "fairlead-bridges";
 /// Marks the replies of Services for the host's source routing.
@@ -16,7 +18,8 @@ pub(crate) const UPLINKS_TABLE: &str = "fairlead-uplinks";
 pub(crate) const PODS_TABLE: &str = "fairlead-pods";
 
 /// The names of the nftables tables. Each may exist in several families.
-pub(crate) const TABLES: [&str; 6] = [DNS_TABLE, OUTLIER_TABLE, POOLS_TABLE, BRIDGES_TABLE, UPLINKS_TABLE, PODS_TABLE];
+pub(crate) const TABLES: [&str; 7] =
+    [DNS_TABLE, OUTLIER_TABLE, POOLS_TABLE, PROBES_TABLE, BRIDGES_TABLE, UPLINKS_TABLE, PODS_TABLE];
 
 /// The iptables chains of one feature, which are changed together.
 #[derive(Debug, PartialEq, Eq)]
@@ -42,6 +45,15 @@ pub(crate) const HANDOFF_CHAIN: &str = "FAIRLEAD-HANDOFF";
 pub(crate) const HANDOFF_CHAINS: ChainGroup =
     ChainGroup { table: "mangle", names: &[HANDOFF_CHAIN], built_in: &["PREROUTING"], families: &Family::ALL };
 
+pub(crate) const PROBES_CHAIN: &str = "FAIRLEAD-PROBES";
+/// What [`PROBES_TABLE`] does, on a host without nftables.
+pub(crate) const PROBES_CHAINS: ChainGroup = ChainGroup {
+    table: "filter",
+    names: &[PROBES_CHAIN],
+    built_in: &["INPUT", "FORWARD", "OUTPUT"],
+    families: &Family::ALL,
+};
+
 pub(crate) const BRIDGE_PREROUTING_CHAIN: &str = "FAIRLEAD-BRIDGES-IN";
 pub(crate) const BRIDGE_FORWARD_CHAIN: &str = "FAIRLEAD-BRIDGES-FWD";
 /// What [`BRIDGES_TABLE`] does, in IPVS mode.
@@ -52,7 +64,8 @@ pub(crate) const BRIDGE_CHAINS: ChainGroup = ChainGroup {
     families: &Family::ALL,
 };
 
-pub(crate) const CHAIN_GROUPS: [&ChainGroup; 4] = [&ACCEPT_CHAINS, &DNS_CHAINS, &HANDOFF_CHAINS, &BRIDGE_CHAINS];
+pub(crate) const CHAIN_GROUPS: [&ChainGroup; 5] =
+    [&ACCEPT_CHAINS, &DNS_CHAINS, &HANDOFF_CHAINS, &PROBES_CHAINS, &BRIDGE_CHAINS];
 
 /// Returns whether an iptables chain is listed here, and therefore belongs to no data plane.
 pub(crate) fn has_chain(name: &str) -> bool {

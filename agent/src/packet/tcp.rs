@@ -22,8 +22,8 @@ const CHECKSUM_OFFSET: usize = 16;
 const HEADER_WORDS: u8 = 5;
 /// The kind and the length with which the option for the maximum segment size begins.
 const MSS_OPTION: [u8; 2] = [2, 4];
-/// The window of every segment. It is the one that a SYN from Linux usually has.
-const WINDOW: u16 = 64_240;
+/// The window that a SYN from Linux usually has.
+pub const USUAL_WINDOW: u16 = 64_240;
 
 /// The fields of a header that the agent uses.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,6 +33,7 @@ pub struct Header {
     pub sequence: u32,
     pub acknowledged: u32,
     pub flags: u8,
+    pub window: u16,
     /// It is parsed only from the first option, which is where TCP implementations put it.
     pub max_segment_size: Option<u16>,
 }
@@ -47,7 +48,7 @@ impl Header {
         let acknowledged = reader.u32()?;
         let header_words = reader.u8()? >> 4;
         let flags = reader.u8()?;
-        let _window = reader.u16()?;
+        let window = reader.u16()?;
         let _checksum = reader.u16()?;
         let _urgent_pointer = reader.u16()?;
 
@@ -56,7 +57,7 @@ impl Header {
         if has_options && reader.array() == Some(MSS_OPTION) {
             max_segment_size = reader.u16();
         }
-        Some(Self { source_port, destination_port, sequence, acknowledged, flags, max_segment_size })
+        Some(Self { source_port, destination_port, sequence, acknowledged, flags, window, max_segment_size })
     }
 
     /// Returns a segment without data. Its checksum covers the addresses.
@@ -69,7 +70,7 @@ impl Header {
         segment.extend(self.acknowledged.to_be_bytes());
         segment.push(header_words << 4);
         segment.push(self.flags);
-        segment.extend(WINDOW.to_be_bytes());
+        segment.extend(self.window.to_be_bytes());
         // The checksum and the urgent pointer.
         segment.extend([0; 4]);
         if let Some(size) = self.max_segment_size {
@@ -99,7 +100,7 @@ mod tests {
             address: IpAddr, ports: [u16; 2], sequence: u32, acknowledged: u32, flags: u8, max_segment_size: Option<u16>,
         ) {
             let [source_port, destination_port] = ports;
-            let header = Header { source_port, destination_port, sequence, acknowledged, flags, max_segment_size };
+            let header = Header { source_port, destination_port, sequence, acknowledged, flags, window: ports[0], max_segment_size };
             let segment = header.encode(address, address);
             prop_assert_eq!(Header::parse(&segment), Some(header));
             prop_assert_eq!(checksum::with_pseudo_header(address, address, ip::TCP, &segment), 0);

@@ -1,5 +1,6 @@
 //! The paths that have failed: when a failure is certain, when it is tested again, and who is told. Pure.
 
+use super::kind::ProbeKind;
 use super::target::{Key, Scope};
 use super::verdict::{Fault, Finding, Verdict};
 use crate::failover_timers::path::{MAX_UNCONFIRMED, REPEAT_AFTER, RETEST_AFTER};
@@ -19,10 +20,17 @@ const TESTS_PER_BURST: u32 = 8;
 /// A node that is not among the next in name order is left to those before it after this long. Otherwise every node of
 /// the cluster would come to probe one that stays broken.
 const MAX_DISTANT_AGE: Duration = Duration::from_secs(30);
+/// A failure that real probes have found is retested with real ones for this long, unless clients or a query give new
+/// cause. Endless retests would keep a backend's rate limit tripped.
+const REAL_RETEST_PERIOD: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Default)]
 pub(super) struct Failing {
+    /// How long a failure has to last before it is certain, beyond the tests that it takes.
+    pub patience: Duration,
     paths: BTreeMap<Key, Entry>,
+    /// Until when each of these paths is retested with real probes.
+    real_until: BTreeMap<Key, Instant>,
     /// The last report about each node, unless it was empty.
     reported: BTreeMap<String, SentReport>,
 }
@@ -105,7 +113,7 @@ impl Failing {
             entry.since = old.since;
         }
 
-        let is_certain = entry.streak >= needed;
+        let is_certain = entry.streak >= needed && tested_at >= entry.since + self.patience;
         // A certain fault is replaced only by a certain one of the other kind.
         let is_known = entry.certain.as_ref().is_some_and(|known| is_same_kind(known, fault));
         if is_certain && !is_known {
@@ -144,10 +152,22 @@ impl Failing {
 
     pub fn forget(&mut self, key: &Key) {
         self.paths.remove(key);
+        self.real_until.remove(key);
+    }
+
+    /// Makes the retests of a path real for a while, because dry probes would not show its failure.
+    pub fn allow_real_retests(&mut self, key: &Key, now: Instant) {
+        self.real_until.insert(key.clone(), now + REAL_RETEST_PERIOD);
+    }
+
+    /// Returns the kind of probes with which a path is being tested.
+    pub fn probe_kind(&self, key: &Key) -> ProbeKind {
+        if self.real_until.contains_key(key) { ProbeKind::Real } else { ProbeKind::Dry }
     }
 
     /// Forgets what is outdated. `near` are the next nodes in name order.
     pub fn expire(&mut self, near: &[String], now: Instant) {
+        self.real_until.retain(|_, until| now < *until);
         self.paths.retain(|key, entry| {
             let is_unconfirmed = now >= entry.tested_at + MAX_UNCONFIRMED;
             let is_distant = matches!(&key.scope, Scope::Peer(node) if !near.contains(node));
@@ -263,6 +283,24 @@ mod tests {
 
     fn peer() -> Scope {
         Scope::Peer("n2".into())
+    }
+
+    #[test]
+    fn patience_delays_certainty() {
+        let mut failing = Failing { patience: Duration::from_secs(5), ..Failing::default() };
+        let (path, start) = (key(Scope::Own, "web"), Instant::now());
+        let fault = Finding::Failed(Fault::unanswered());
+        let is_certain = |second| failing.record(&path, &fault, start + Duration::from_secs(second));
+        assert_eq!([0, 4, 5].map(is_certain), [false, false, true]);
+    }
+
+    #[test]
+    fn real_retests_end_by_themselves() {
+        let (mut failing, path, start) = (Failing::default(), key(Scope::Own, "web"), Instant::now());
+        failing.allow_real_retests(&path, start);
+        assert_eq!(failing.probe_kind(&path), ProbeKind::Real);
+        failing.expire(&[], start + REAL_RETEST_PERIOD);
+        assert_eq!(failing.probe_kind(&path), ProbeKind::Dry);
     }
 
     #[test]

@@ -21,7 +21,14 @@ pub fn assigned(last_byte: u8, owner: &str) -> AddressAssignment {
 
 pub fn watched(last_byte: u8, holder: &str, rank: usize) -> WatchedAddress {
     let address = [192, 0, 2, last_byte].into();
-    WatchedAddress { address, holder: holder.into(), holder_mac: [4; 6], interface: 1, rank }
+    WatchedAddress {
+        address,
+        holder: holder.into(),
+        holder_mac: [4; 6],
+        interface: 1,
+        rank,
+        has_failing_clients: false,
+    }
 }
 
 pub fn load_balancer(assigned: AddressAssignment) -> ServiceItem {

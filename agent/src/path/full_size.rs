@@ -5,6 +5,7 @@
 
 use super::channel::{Channel, Stack};
 use super::handshake;
+use super::kind::ProbeKind;
 use super::segment::{Flow, Reply};
 use super::verdict::{Failure, Fault, Finding, Tally};
 use super::wire::Wire;
@@ -17,8 +18,8 @@ use std::net::SocketAddr;
 const SMALL_DATA_BYTES: usize = 8;
 /// The size of a jumbo frame. Only loopback interfaces take much more.
 const MAX_PACKET_BYTES: usize = 9_000;
-/// The number of probes of each size.
-const PROBES: usize = 2;
+/// The number of probes of each size. One is enough, because it is repeated while it is unanswered.
+const PROBES: usize = 1;
 
 /// Pads each SYN, and notes the maximum segment size in the replies.
 struct Padded<'a> {
@@ -53,6 +54,12 @@ struct Outcome {
     tally: Tally,
     /// The size of a connection's largest segments, with their header. `None` if no reply named its limit.
     full_segment_bytes: Option<usize>,
+}
+
+/// Returns whether `endpoint` accepts a SYN that is as large as the route allows. Smaller packets then arrive too.
+pub(super) async fn is_accepted(wire: &Wire, endpoint: SocketAddr) -> bool {
+    let largest = MAX_PACKET_BYTES - ip::header_bytes(endpoint.ip());
+    send(wire, endpoint, largest).await.is_ok_and(|outcome| outcome.tally.accepted > 0)
 }
 
 /// Fails if small probes reach `endpoint` before and after full-size ones that vanish.
@@ -95,16 +102,16 @@ async fn measure(wire: &Wire, endpoint: SocketAddr) -> Result<usize, Untestable>
     outcome.full_segment_bytes.ok_or(Untestable::SmallProbesFail)
 }
 
-/// Sends probes whose segments have this size.
+/// Sends probes whose segments have this size, or the largest that the route allows.
 async fn send(wire: &Wire, endpoint: SocketAddr, segment_bytes: usize) -> Result<Outcome, Untestable> {
     // The burst begins with this TCP sequence number. The socket's filter uses it to pass only the burst's replies.
-    let sequence = wire.next_sequence();
+    let sequence = wire.next_sequence(ProbeKind::Real);
     let stack = Stack::open(endpoint.ip(), sequence)?.ok_or(Untestable::NoRoute)?;
     let source = stack.source;
     let allowed_by_route = stack.mtu()?.saturating_sub(ip::header_bytes(endpoint.ip()));
 
     let announced = Cell::new(None);
-    let channel = Padded { stack, segment_bytes, announced: &announced };
+    let channel = Padded { stack, segment_bytes: segment_bytes.min(allowed_by_route), announced: &announced };
     let tally = handshake::probe(channel, source, endpoint, sequence, PROBES).await?;
 
     // A maximum segment size counts only the data.

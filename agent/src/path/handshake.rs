@@ -5,6 +5,7 @@
 //! to any attempt counts.
 
 use super::channel::{Channel, is_rejection};
+use super::kind::ProbeKind;
 use super::segment::{Flow, Reply};
 use super::verdict::{Failure, Tally};
 use super::wire::BURST_MASK;
@@ -30,7 +31,8 @@ const SLOW_REPLY: Duration = Duration::from_millis(150);
 const MAX_EXTRA_WAIT: Duration = Duration::from_millis(400);
 /// A last wait for replies that arrived while this thread was not running.
 const FINAL_WAIT: Duration = Duration::from_millis(5);
-/// A burst whose timers were this late in total proves no failure: the whole host may have stalled.
+/// A burst in which a timer was this late proves no failure: the whole host may have stalled. Shorter delays do not add
+/// up, because a busy agent finds the replies in its socket, and each attempt still gets its full time.
 const MAX_LATENESS: Duration = Duration::from_millis(400);
 
 /// Sends `count` probes, each from a port of its own. `sequence` is the number for which `channel` was opened.
@@ -68,7 +70,7 @@ struct Burst<C> {
     started: Instant,
     /// How long after the start the latest probe ended.
     slowest: Duration,
-    /// By how much the waits have overrun, in total.
+    /// The most by which a wait has overrun.
     lateness: Duration,
 }
 
@@ -144,7 +146,8 @@ impl<C: Channel> Burst<C> {
                 Err(_elapsed) => break,
             }
         }
-        self.lateness += Instant::now().saturating_duration_since(deadline);
+        let overrun = Instant::now().saturating_duration_since(deadline);
+        self.lateness = self.lateness.max(overrun);
     }
 
     /// Ends the probe that `reply` answers, if the reply is final.
@@ -157,7 +160,9 @@ impl<C: Channel> Burst<C> {
             return;
         };
         let answers_first_attempt = reply.sequence == self.sequence;
-        if reply.is_reset && !answers_first_attempt {
+        // A reset is the expected answer to a dry probe.
+        let is_refusal = reply.is_reset && ProbeKind::of(self.sequence) != ProbeKind::Dry;
+        if is_refusal && !answers_first_attempt {
             // It may be the reset of a half-open connection whose SYN-ACKs were lost.
             self.pending[index].failure = Failure::Refused;
             return;
@@ -165,11 +170,17 @@ impl<C: Channel> Burst<C> {
 
         let probe = self.pending.swap_remove(index);
         self.slowest = self.started.elapsed();
-        if reply.is_reset {
+        if is_refusal {
             self.tally = self.tally + Tally::failed(1, Failure::Refused);
             return;
         }
-        self.channel.abandon(probe.flow, reply.sequence);
+        if reply.is_marked {
+            self.tally.resets.marked += 1;
+        } else if reply.is_reset {
+            self.tally.resets.plain += 1;
+        } else {
+            self.channel.abandon(probe.flow, reply.sequence);
+        }
         self.tally.accepted += 1;
         if !answers_first_attempt {
             self.tally.retried += 1;
@@ -202,7 +213,8 @@ mod tests {
             if let Some(action @ ('a' | 'r')) = self.script.borrow_mut().next() {
                 let sequence = u32::from_be_bytes(segment[4..8].try_into().unwrap());
                 let (local_port, is_reset) = (flow.source.port(), action == 'r');
-                let reply = Reply { local_port, remote_port: 80, sequence, is_reset, max_segment_size: None };
+                let reply =
+                    Reply { local_port, remote_port: 80, sequence, is_reset, is_marked: false, max_segment_size: None };
                 self.replies.borrow_mut().push((Instant::now() + self.round_trip, reply));
             }
             Ok(())
@@ -240,6 +252,18 @@ mod tests {
         assert_eq!(run("ra", 1, 1).await.unwrap(), Tally::failed(1, Failure::Refused));
         assert_eq!(run("", 1, 3).await.unwrap(), Tally::failed(3, Failure::Timeout));
         assert!((600..620).contains(&started.elapsed().as_millis()), "{:?}", started.elapsed());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_counts_although_the_agent_is_a_little_late_every_time() {
+        let be_busy = async {
+            for _ in 0..10 {
+                tokio::time::advance(Duration::from_millis(300)).await;
+                tokio::task::yield_now().await;
+            }
+        };
+        let (result, ()) = tokio::join!(run("", 1, 1), be_busy);
+        assert_eq!(result.unwrap(), Tally::failed(1, Failure::Timeout));
     }
 
     #[tokio::test(start_paused = true)]

@@ -1,4 +1,4 @@
-//! Chooses the paths that each round probes: one of this node, one of the next node, and one of another node in turn.
+//! Chooses the paths that each round probes: one of this node, one of the next node, and at times one of another.
 //!
 //! "Next" is in name order and wraps around. Every node thus has one that tests it steadily, and is tested by all
 //! others now and then, at a cost that does not grow with the cluster.
@@ -18,6 +18,8 @@ const MAX_SKIPPED: usize = 8;
 const ENDPOINTS_PER_ROUND: usize = 500;
 /// Where no further failure can be followed, a lane probes only in one of this many rounds.
 const ROUNDS_WHEN_FULL: u32 = 8;
+/// The other nodes get a turn in one of this many rounds.
+const ROUNDS_PER_OTHER_NODE: u32 = 4;
 /// The number of nodes after this one whose failures it follows for as long as they last.
 const NEAR_NODES: usize = 4;
 
@@ -29,6 +31,8 @@ pub(super) struct Lanes {
     other_nodes: Lane,
     /// The node whose turn it was in `other_nodes`.
     last_other: Option<String>,
+    /// Counts the rounds, and wraps.
+    round: u32,
 }
 
 /// The other nodes that matter in a round.
@@ -65,6 +69,10 @@ impl Lanes {
         let following = keys_after(&view.nodes, Some(this_node)).filter(|node| *node != this_node);
         let near: Vec<String> = following.take(NEAR_NODES).cloned().collect();
 
+        self.round = self.round.wrapping_add(1);
+        if !self.round.is_multiple_of(ROUNDS_PER_OTHER_NODE) {
+            return Peers { near, other: None };
+        }
         // Each node begins elsewhere, so that they do not all probe the same one.
         let previous = self.last_other.as_ref().unwrap_or(this_node);
         let has_own_lane = |node: &String| node == this_node || Some(node) == near.first();

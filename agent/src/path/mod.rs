@@ -1,6 +1,7 @@
 //! Path probes: tests Services with real TCP handshakes, so that a fault is found whatever its cause.
 //!
 //! A *path* is one address and port of a Service through the rules of one node. A *probe* is one half-open handshake.
+//! Routine probes are *dry*: the probed node answers them, so they reach no endpoint (`kind`).
 //!
 //! | Step | Modules |
 //! |---|---|
@@ -8,25 +9,35 @@
 //! | Choose the next | `lanes` and `rotation` for this node and its peers; `takeover` and `successor` for standby |
 //! | Send probes | `handshake`, through a `channel`; `segment` encodes them |
 //! | Reach a LoadBalancer address | `neighbor` finds its host, and `wire` carries the frames |
-//! | Confirm a failure | `prober` adds controls that go straight to the endpoints, and `verdict` compares |
+//! | Answer dry probes | `answer_rules` and `answer_keeper`; `answering` knows how other nodes do |
+//! | Confirm a failure | `dry`; for real probes, `prober` adds controls that go to the endpoints, and `verdict` compares |
+//! | Test for real when clients fail | `escalation` |
 //! | Follow it | `failing`, from which `publisher` makes reports and the node's `condition` |
-//! | Test on demand | `query`, for the paths of a `selection`, also with packets of `full_size` |
+//! | Test on demand | `query`, for the paths of a `selection`, their `endpoints`, and packets of `full_size` |
 //!
 //! `monitor` is the loop that drives them all, and the place to start reading.
 //!
 //! Invariants:
 //! - No handshake is completed, so no backend's application sees a probe.
+//! - A SYN goes to an endpoint only for a query, or after a sign of failure.
 //! - The rate of probes has a fixed limit, whatever the number of nodes and Services.
 //! - A probe that could not be sent, or not on time, is no evidence.
 
+mod answer_keeper;
+mod answer_rules;
+mod answering;
 mod catalog;
 mod channel;
 mod condition;
+mod dry;
+mod endpoints;
+mod escalation;
 mod failing;
 #[cfg(test)]
 mod fixtures;
 mod full_size;
 mod handshake;
+mod kind;
 mod lanes;
 mod monitor;
 mod neighbor;
@@ -45,8 +56,10 @@ mod wire;
 
 use crate::announce::watched::AddressChannels;
 use crate::host::conditions::Reporter;
+use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::EventLoop;
-use crate::plan::NodeFacts;
+use crate::outlier::ClientFailures;
+use crate::plan::{Family, NodeFacts};
 use crate::reconcile::status::Progress;
 use crate::server_link::ServerLink;
 use crate::view::shared::SharedView;
@@ -76,7 +89,11 @@ pub(crate) struct Context {
     /// Takes this node's condition.
     pub(crate) reporter: Reporter,
     pub(crate) addresses: AddressChannels,
-    /// If `false`, this node sends no probes. It still takes other nodes' reports.
+    /// The Services whose real clients fail on this node.
+    pub(crate) client_failures: watch::Receiver<ClientFailures>,
+    /// Where the rules that answer dry probes are entered.
+    pub(crate) inventory: Inventory,
+    /// If `false`, this node sends no probes. It still answers other nodes' probes, and takes their reports.
     pub(crate) is_enabled: bool,
 }
 
@@ -112,7 +129,9 @@ pub(crate) fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationTo
     let event_loop = EventLoop::new("path", context.namespace.as_deref());
     let cancel = cancel.clone();
     let task = async move || {
-        cancel.run_until_cancelled(monitor::run(context, requests)).await;
+        let families = context.facts.node_ips.iter().map(|ip| Family::from_ip(*ip)).collect();
+        let answer = answer_keeper::maintain(families, context.addresses.interfaces.clone(), context.inventory.clone());
+        cancel.run_until_cancelled(futures::future::join(answer, monitor::run(context, requests))).await;
     };
     tasks.spawn("path", event_loop.run(task));
     Paths(sender)

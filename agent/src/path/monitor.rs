@@ -1,29 +1,34 @@
 //! The loop of the path probes: starts the tests that are due, and passes on what they find.
 //!
 //! There are two beats. A *round* probes this node and its peers, and a faster *takeover round* probes the addresses
-//! that this node would take over. Each also retests its paths that are failing.
+//! that this node would take over. Each also retests its paths that are failing. Their probes are dry, unless
+//! real clients fail.
 
 use super::condition::Condition;
+use super::escalation::{Escalation, Subject};
 use super::failing::{Failing, Retest};
+use super::kind::ProbeKind;
 use super::lanes::Lanes;
 use super::prober::{Depth, Prober, Tested};
 use super::publisher::Publisher;
 use super::query::{Answered, Queries};
 use super::successor::{AnnouncerLink, WatchedPaths};
 use super::takeover::{self, Schedule, Swept};
-use super::target::{Key, PlannedPath, Scope};
+use super::target::{Key, PlannedPath, Scope, Target};
 use super::verdict::{Fault, Finding};
 use super::{Context, Request, neighbor};
 use crate::announce::watched::WatchedAddress;
 use crate::failover_timers::path::ROUND;
+use crate::outlier::ClientFailures;
 use crate::timer::{Timer, next_beat};
 use fairlead_proto::v1::{PathAnswer, PathQuery, PathReport};
 use fairlead_proto::view::NamespacedName;
-use std::collections::BTreeSet;
+use rand::seq::SliceRandom as _;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::rc::Rc;
 use std::time::Instant;
-use tokio::sync::{mpsc, oneshot};
+use tokio::sync::{mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 
 /// Maximum number of tests in flight, without those of queries.
@@ -32,6 +37,10 @@ const MAX_TESTS: usize = 96;
 const MAX_QUERIES: usize = 16;
 /// Maximum number of a query's failures that are followed up.
 const MAX_FOLLOW_UPS: usize = 8;
+/// Maximum number of paths that get real probes because the clients of one Service or address fail.
+const MAX_ESCALATED_PATHS: usize = 4;
+/// The number of those probes on each path. Some should reach an endpoint on another node.
+const ESCALATED_PROBES: usize = 4;
 
 struct Monitor {
     /// If `false`, no test is started. Other nodes' reports still make a condition.
@@ -42,6 +51,8 @@ struct Monitor {
     lanes: Lanes,
     schedule: Schedule,
     watched_paths: WatchedPaths,
+    client_failures: watch::Receiver<ClientFailures>,
+    escalation: Escalation,
 
     // What has been found, and where it is reported.
     failing: Failing,
@@ -129,6 +140,8 @@ impl Monitor {
             lanes: Lanes::default(),
             schedule: Schedule::default(),
             watched_paths: WatchedPaths::default(),
+            client_failures: context.client_failures,
+            escalation: Escalation::default(),
             failing: Failing::default(),
             condition,
             publisher,
@@ -146,12 +159,14 @@ impl Monitor {
         self.follow_view();
         let this_node = &self.prober.facts.node_name;
         let peers = self.prober.shared.with_view(|view| self.lanes.choose_peers(view, this_node));
+        self.failing.patience = self.prober.shared.patience();
         self.failing.expire(&peers.near, Instant::now());
         if self.is_enabled {
             // Retests come first, so that they get what room there is for tests.
             self.start_retests(|scope| !scope.is_takeover());
+            self.escalate_own_services();
             for path in self.lanes.next_paths(&self.prober, &self.failing, &peers) {
-                self.start_sample(path, 1);
+                self.start_sample(path);
             }
         }
         // Reports are repeated and expire even if no test ends.
@@ -161,12 +176,58 @@ impl Monitor {
     fn takeover_round(&mut self) {
         self.follow_view();
         self.start_retests(Scope::is_takeover);
+        self.escalate_watched_addresses();
         for turn in self.schedule.next_round() {
             if let Some(path) = self.watched_path(&turn.holder, turn.address, turn.visit) {
-                self.start_sample(path, turn.probes);
+                self.start_sample(path);
             }
         }
         self.continue_sweeps();
+    }
+
+    /// Tests the Services whose clients keep failing on this node.
+    fn escalate_own_services(&mut self) {
+        let services = self.client_failures.borrow().persistent.clone();
+        for name in services {
+            if self.escalation.report(Subject::Service(name.clone()), 0, Instant::now()) {
+                let targets = self.prober.targets(&name, &Scope::Own);
+                self.start_escalated(targets.into_iter().filter_map(Target::into_planned).collect());
+            }
+        }
+    }
+
+    /// Tests the addresses whose holders say that their clients keep failing.
+    fn escalate_watched_addresses(&mut self) {
+        let watched = self.prober.watched.borrow();
+        let failing: Vec<WatchedAddress> = watched.values().filter(|it| it.has_failing_clients).cloned().collect();
+        drop(watched);
+        for WatchedAddress { address, holder, rank, .. } in failing {
+            if self.escalation.report(Subject::Address(address), rank, Instant::now()) {
+                let paths = self.watched_paths.get(&self.prober, &holder, address).to_vec();
+                self.start_escalated(paths);
+            }
+        }
+    }
+
+    /// Tests a few of these paths with real probes.
+    fn start_escalated(&mut self, mut paths: Vec<PlannedPath>) {
+        // An endpoint that admits only its clients' addresses would fail every such probe.
+        paths.retain(|path| !path.plan.keeps_source && self.prober.is_programmed(&path.key.service));
+        paths.shuffle(&mut rand::rng());
+        paths.truncate(MAX_ESCALATED_PATHS);
+        for PlannedPath { key, plan } in paths {
+            // A dry probe that is in flight would end the allowance by passing.
+            if self.in_flight.contains(&key) {
+                continue;
+            }
+            self.failing.allow_real_retests(&key, Instant::now());
+            // A failing path has its retests.
+            if !self.failing.contains(&key) {
+                self.start(key, async move |prober, key| {
+                    prober.test(key, &plan, ESCALATED_PROBES, neighbor::MAX_AGE, ProbeKind::Real).await
+                });
+            }
+        }
     }
 
     /// Applies the changes of the view since the last round of either kind.
@@ -180,7 +241,8 @@ impl Monitor {
 
     /// Replaces the addresses that this node would take over.
     fn set_watched(&mut self, watched: &[WatchedAddress]) {
-        let by_address = watched.iter().map(|entry| (entry.address, entry.clone())).collect();
+        let by_address: BTreeMap<_, _> = watched.iter().map(|entry| (entry.address, entry.clone())).collect();
+        self.prober.passed_addresses.borrow_mut().retain(|address| by_address.contains_key(address));
         self.prober.watched.replace(by_address);
         self.watched_paths.clear();
         self.announcer.forget_successes();
@@ -199,12 +261,12 @@ impl Monitor {
                 self.announcer.report_failure(&holder, address, Instant::now());
             } else if let Some(path) = self.watched_path(&holder, address, 0) {
                 // The grace period has passed already, for the address that failed first.
-                self.start_confirmation(path.key, Depth::Small);
+                self.start_confirmation(path.key, Depth::Small, ProbeKind::Dry);
             }
         }
     }
 
-    /// Returns the path of a watched address whose turn it is, unless that is failing or not programmed.
+    /// Returns the path of a watched address whose turn it is, unless that is failing, paused or not programmed.
     fn watched_path(&mut self, holder: &str, address: IpAddr, visit: usize) -> Option<PlannedPath> {
         let paths = self.watched_paths.get(&self.prober, holder, address);
         if paths.is_empty() {
@@ -212,7 +274,8 @@ impl Monitor {
         }
         let path = &paths[visit % paths.len()];
         // A failing path has its retests.
-        if self.failing.contains(&path.key) || !self.prober.is_programmed(&path.key.service) {
+        let is_failing = self.failing.contains(&path.key);
+        if is_failing || self.prober.is_paused(&path.key) || !self.prober.is_programmed(&path.key.service) {
             return None;
         }
         Some(path.clone())
@@ -222,20 +285,24 @@ impl Monitor {
     fn start_retests(&mut self, is_selected: impl Fn(&Scope) -> bool) {
         for Retest { key, standing } in self.failing.due(Instant::now()) {
             if is_selected(&key.scope) {
-                self.start(key, async move |prober, key| prober.retest(key, standing).await);
+                let kind = self.failing.probe_kind(&key);
+                self.start(key, async move |prober, key| prober.retest(key, standing, kind).await);
             }
         }
     }
 
-    /// Starts the routine test of a path, with this many probes.
-    fn start_sample(&mut self, path: PlannedPath, probes: usize) {
+    /// Starts the routine test of a path, with one dry probe.
+    fn start_sample(&mut self, path: PlannedPath) {
         let PlannedPath { key, plan } = path;
+        if self.prober.is_paused(&key) {
+            return;
+        }
         // An old answer for the address will do, because a confirmation asks again.
-        self.start(key, async move |prober, key| prober.test(key, &plan, probes, neighbor::MAX_AGE).await);
+        self.start(key, async move |prober, key| prober.test(key, &plan, 1, neighbor::MAX_AGE, ProbeKind::Dry).await);
     }
 
-    fn start_confirmation(&mut self, key: Key, depth: Depth) {
-        self.start(key, async move |prober, key| prober.confirm(key, depth).await);
+    fn start_confirmation(&mut self, key: Key, depth: Depth, kind: ProbeKind) {
+        self.start(key, async move |prober, key| prober.confirm(key, depth, kind).await);
     }
 
     /// Starts a test, unless the path has one or there is no room. The path then waits for its next turn.
@@ -271,7 +338,10 @@ impl Monitor {
             Finding::Passed => match &key.scope {
                 Scope::Own => self.condition.has_passed = true,
                 Scope::Peer(_) => {}
-                Scope::Takeover(holder) => self.announcer.report_success(holder, key.address.ip(), tested_at),
+                Scope::Takeover(holder) => {
+                    self.prober.passed_addresses.borrow_mut().insert(key.address.ip());
+                    self.announcer.report_success(holder, key.address.ip(), tested_at);
+                }
             },
             Finding::Failed(fault) if is_certain => {
                 // A failure that found no room in `failing` would look new each time.
@@ -281,7 +351,8 @@ impl Monitor {
                 }
                 if let Scope::Takeover(holder) = &key.scope {
                     self.announcer.report_failure(holder, key.address.ip(), tested_at);
-                    if is_new {
+                    // Only a dry probe shows a fault of the holder that its other addresses may share.
+                    if is_new && self.failing.probe_kind(key) == ProbeKind::Dry {
                         self.schedule.sweep(holder, key.address.ip());
                         self.continue_sweeps();
                     }
@@ -304,8 +375,9 @@ impl Monitor {
             return;
         }
         let queries = self.queries.clone();
-        // A query that names no Service tests a sample, which begins with these.
-        let failing_services = self.failing.certain().map(|(key, _)| key.service.clone()).collect();
+        // These are tested thoroughly, and first if the query names no Service.
+        let mut failing_services: BTreeSet<_> = self.failing.certain().map(|(key, _)| key.service.clone()).collect();
+        failing_services.extend(self.client_failures.borrow().recent.iter().cloned());
         self.answers.spawn_local(async move {
             let Answered { answer, failed } = queries.answer(&query, &failing_services).await;
             // The caller may have given up. What failed is followed up all the same.
@@ -319,7 +391,8 @@ impl Monitor {
         failed.retain(|key| !self.failing.contains(key));
         failed.truncate(MAX_FOLLOW_UPS);
         for key in failed {
-            self.start_confirmation(key, Depth::AsNeeded);
+            self.failing.allow_real_retests(&key, Instant::now());
+            self.start_confirmation(key, Depth::AsNeeded, ProbeKind::Real);
         }
     }
 

@@ -220,6 +220,7 @@ mod tests {
         let segment = EthernetSegment {
             address: [192, 0, 2, 200].into(),
             interface: 1,
+            successors: Vec::new(),
             own: [2; 6],
             source: [192, 0, 2, 1].into(),
             link_local: None,

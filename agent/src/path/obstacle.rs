@@ -5,7 +5,8 @@ use std::fmt;
 /// Why a path is not probed. It is displayed as the message of the path's result.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Obstacle {
-    // The Service's port.
+    // The Service and its port.
+    OptedOut,
     NotTcp,
     NoEndpoints,
     NoLocalEndpoint,
@@ -26,6 +27,7 @@ pub(super) enum Obstacle {
 impl fmt::Display for Obstacle {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str(match self {
+            Self::OptedOut => "the Service has the annotation fairlead.io/path-probes=false",
             // Released clients look for the words "only TCP".
             Self::NotTcp => "only TCP ports can be probed",
             Self::NoEndpoints => "the Service has no ready endpoint for this port and family",

@@ -1,11 +1,15 @@
 //! Tests one path: plans it from the current view, sends the probes and confirms a failure.
 //!
 //! A *sample* is a few probes through the path, which is all that a working path costs. If it looks bad, a
-//! *confirmation* sends a burst through the path together with *controls* straight to the endpoints.
+//! *confirmation* sends a burst through the path. A burst of real probes has *controls*, which go straight to the
+//! endpoints. `dry` confirms the failures of dry probes.
 
+use super::answering::Answering;
 use super::catalog::Catalog;
 use super::channel::{Frames, Stack};
+use super::endpoints::Endpoints;
 use super::handshake;
+use super::kind::ProbeKind;
 use super::neighbor::{Answer, Neighbors};
 use super::obstacle::Obstacle;
 use super::target::{self, EthernetSegment, Key, Plan, Scope, Target, Vantage};
@@ -24,7 +28,7 @@ use fairlead_proto::view::{NamespacedName, ViewChanges};
 use futures::future::join_all;
 use ipnet::IpNet;
 use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
@@ -51,10 +55,14 @@ pub(super) struct Prober {
     pub watched: RefCell<BTreeMap<IpAddr, WatchedAddress>>,
     /// The changes that the catalog has read, until the monitor takes them.
     pub changes: RefCell<ViewChanges>,
-    interfaces: watch::Receiver<Interfaces>,
+    /// Those of the watched addresses at which a probe has passed, through any holder.
+    pub passed_addresses: RefCell<BTreeSet<IpAddr>>,
+    pub answering: RefCell<Answering>,
+    pub interfaces: watch::Receiver<Interfaces>,
     pub wire: Rc<Wire>,
-    neighbors: Neighbors,
-    large_bursts: Semaphore,
+    pub neighbors: Neighbors,
+    pub endpoints: Endpoints,
+    pub large_bursts: Semaphore,
 }
 
 /// The size of the burst that confirms a fault.
@@ -91,7 +99,7 @@ struct Comparison {
 }
 
 /// The result of a step of a test. An error is a finding that ends the test early.
-type Step<T> = Result<T, Finding>;
+pub(super) type Step<T> = Result<T, Finding>;
 
 impl Prober {
     pub fn new(context: &super::Context) -> Self {
@@ -104,8 +112,11 @@ impl Prober {
             catalog: RefCell::default(),
             watched: RefCell::default(),
             changes: RefCell::default(),
+            passed_addresses: RefCell::default(),
+            answering: RefCell::default(),
             interfaces: context.addresses.interfaces.clone(),
             neighbors: Neighbors::new(wire.clone()),
+            endpoints: Endpoints::new(wire.clone(), context.facts.node_ips.clone()),
             wire,
             large_bursts: Semaphore::new(MAX_LARGE_BURSTS),
         }
@@ -157,63 +168,72 @@ impl Prober {
 
     /// Sends `count` probes, and confirms what looks like a fault after the grace period. An answer to the question who
     /// has the address may be `max_age` old.
-    pub async fn test(&self, key: &Key, plan: &Plan, count: usize, max_age: Duration) -> Tested {
+    pub async fn test(&self, key: &Key, plan: &Plan, count: usize, max_age: Duration, kind: ProbeKind) -> Tested {
         let at = Instant::now();
-        let mut sample = self.sample(key, plan, count, max_age).await;
+        let mut sample = self.sample(key, plan, count, max_age, kind).await;
         // A repeated SYN may have succeeded only because it went to another endpoint. A few probes cannot tell that
         // from chance.
         let has_only_retries = sample.as_ref().is_ok_and(|tally| tally.failed == 0 && tally.retried > 0);
-        if has_only_retries && count < SMALL_BURST && plan.backends.are_chosen_anew() {
-            sample = self.sample(key, plan, SMALL_BURST, max_age).await;
+        let is_harmless = kind == ProbeKind::Dry && !self.is_paused(key);
+        if has_only_retries && is_harmless && count < SMALL_BURST && plan.backends.are_chosen_anew() {
+            sample = self.sample(key, plan, SMALL_BURST, max_age, kind).await;
         }
 
         let depth = match sample {
             Ok(tally) if !tally.is_suspicious(plan.backends) => return Tested { finding: Some(Finding::Passed), at },
             Err(finding @ Finding::NotTested(_)) => return Tested { finding: Some(finding), at },
+            Ok(tally) if kind == ProbeKind::Dry && tally.accepted == 0 => {
+                return self.confirm_blockage(key, plan, at).await;
+            }
             // Packet loss could explain this burst, and so it could another small one.
             Ok(tally) if tally.accepted > 1 && !tally.has_certain_failures() => Depth::Large,
             Ok(_) | Err(_) => Depth::AsNeeded,
         };
         tokio::time::sleep_until((at + GRACE).into()).await;
-        self.confirm(key, depth).await
+        self.confirm(key, depth, kind).await
     }
 
     /// Tests a failing path again. If a single probe fails, the fault `standing` is taken to persist.
-    pub async fn retest(&self, key: &Key, standing: Option<Fault>) -> Tested {
+    pub async fn retest(&self, key: &Key, standing: Option<Fault>, kind: ProbeKind) -> Tested {
         let at = Instant::now();
         if let Some(fault) = standing
-            && self.single_probe_fails(key).await
+            && self.single_probe_fails(key, kind).await
         {
             return Tested { finding: Some(Finding::Failed(fault)), at };
         }
-        let tested = self.confirm(key, Depth::AsNeeded).await;
+        let tested = self.confirm(key, Depth::AsNeeded, kind).await;
         if tested.finding != Some(Finding::Passed) {
             return tested;
         }
         // One burst may miss a fault that only some connections meet.
-        self.confirm(key, Depth::AsNeeded).await
+        self.confirm(key, Depth::AsNeeded, kind).await
     }
 
-    async fn single_probe_fails(&self, key: &Key) -> bool {
+    async fn single_probe_fails(&self, key: &Key, kind: ProbeKind) -> bool {
         let Some(plan) = self.current_plan(key) else {
             return false;
         };
-        match self.sample(key, &plan, 1, FRESH).await {
+        match self.sample(key, &plan, 1, FRESH, kind).await {
             Ok(tally) => tally.accepted == 0,
             Err(finding) => matches!(finding, Finding::Failed(_)),
         }
     }
 
-    /// Sends a burst through the path, together with controls straight to the endpoints.
-    pub async fn confirm(&self, key: &Key, depth: Depth) -> Tested {
+    /// Sends a burst through the path, and finds out whose fault it is if that fails.
+    pub async fn confirm(&self, key: &Key, depth: Depth, kind: ProbeKind) -> Tested {
         let mut at = Instant::now();
         let Some(plan) = self.current_plan(key) else {
             return Tested { finding: None, at };
         };
-        let finding = match self.measure(key, &plan, depth, &mut at).await {
-            Ok(Comparison { path, controls }) => verdict::judge(path, &controls, plan.backends),
-            Err(finding) => finding,
+        let judged = if !self.is_programmed(&key.service) {
+            Err(Finding::NotTested(Obstacle::NotProgrammed.to_string()))
+        } else if kind == ProbeKind::Dry {
+            self.judge_dry(key, &plan, depth, &mut at).await
+        } else {
+            let measured = self.measure(key, &plan, depth, kind, &mut at).await;
+            measured.map(|Comparison { path, controls }| verdict::judge(path, &controls, plan.backends))
         };
+        let (Ok(finding) | Err(finding)) = judged;
         // A Service that was deleted or moved meanwhile has not failed.
         if matches!(finding, Finding::Failed(_)) && self.current_plan(key).is_none() {
             return Tested { finding: None, at };
@@ -221,16 +241,20 @@ impl Prober {
         Tested { finding: Some(finding), at }
     }
 
-    /// Sends the bursts of a confirmation, and returns the last one. A large burst sets `sent_at` when it begins.
-    async fn measure(&self, key: &Key, plan: &Plan, depth: Depth, sent_at: &mut Instant) -> Step<Comparison> {
-        if !self.is_programmed(&key.service) {
-            return Err(Finding::NotTested(Obstacle::NotProgrammed.to_string()));
-        }
+    /// Sends the real bursts of a confirmation, and returns the last one. A large burst sets `sent_at` when it begins.
+    async fn measure(
+        &self,
+        key: &Key,
+        plan: &Plan,
+        depth: Depth,
+        kind: ProbeKind,
+        sent_at: &mut Instant,
+    ) -> Step<Comparison> {
         let next_hop = self.next_hop(key, plan, FRESH).await?;
 
         if depth != Depth::Large {
             let size = BurstSize { through_path: plan.backends.burst_size(), per_endpoint: 1 };
-            let small = self.compare(key, plan, next_hop, size).await?;
+            let small = self.compare(key, plan, next_hop, size, kind).await?;
             let is_conclusive = small.path.has_certain_failures() || !small.path.is_suspicious(plan.backends);
             if is_conclusive || depth == Depth::Small {
                 return Ok(small);
@@ -242,14 +266,21 @@ impl Prober {
         *sent_at = Instant::now();
         // A single endpoint gets no more controls than one of two.
         let per_endpoint = LARGE_BURST_CONTROLS / plan.controls.len().max(2);
-        self.compare(key, plan, next_hop, BurstSize { through_path: LARGE_BURST, per_endpoint }).await
+        self.compare(key, plan, next_hop, BurstSize { through_path: LARGE_BURST, per_endpoint }, kind).await
     }
 
     /// Probes the path and its endpoints at the same time.
-    async fn compare(&self, key: &Key, plan: &Plan, next_hop: Option<Mac>, size: BurstSize) -> Step<Comparison> {
+    async fn compare(
+        &self,
+        key: &Key,
+        plan: &Plan,
+        next_hop: Option<Mac>,
+        size: BurstSize,
+        kind: ProbeKind,
+    ) -> Step<Comparison> {
         // Source ranges apply to the Service's addresses, and not to the endpoints' own.
-        let direct = plan.controls.iter().map(|endpoint| self.through_stack(*endpoint, &[], size.per_endpoint));
-        let through_path = self.through_path(key, plan, next_hop, size.through_path);
+        let direct = plan.controls.iter().map(|endpoint| self.through_stack(*endpoint, &[], size.per_endpoint, kind));
+        let through_path = self.through_path(key, plan, next_hop, size.through_path, kind);
         // The controls leave first, so that a backend that starts in between is not taken for a broken path.
         let (direct_results, path_result) = futures::join!(join_all(direct), through_path);
 
@@ -272,9 +303,16 @@ impl Prober {
     }
 
     /// Sends probes without controls, so a failure does not say whose fault it is.
-    async fn sample(&self, key: &Key, plan: &Plan, count: usize, max_age: Duration) -> Step<Tally> {
+    pub async fn sample(
+        &self,
+        key: &Key,
+        plan: &Plan,
+        count: usize,
+        max_age: Duration,
+        kind: ProbeKind,
+    ) -> Step<Tally> {
         let next_hop = self.next_hop(key, plan, max_age).await?;
-        self.through_path(key, plan, next_hop, count).await
+        self.through_path(key, plan, next_hop, count, kind).await
     }
 
     /// Returns the host to which frames are sent, if the path needs one.
@@ -298,21 +336,37 @@ impl Prober {
         }
     }
 
-    async fn through_path(&self, key: &Key, plan: &Plan, next_hop: Option<Mac>, count: usize) -> Step<Tally> {
+    pub async fn through_path(
+        &self,
+        key: &Key,
+        plan: &Plan,
+        next_hop: Option<Mac>,
+        count: usize,
+        kind: ProbeKind,
+    ) -> Step<Tally> {
         let sent = if let Some(segment) = &plan.segment
             && let Some(next_hop) = next_hop
         {
-            self.as_frames(segment, next_hop, key.address, &plan.source_ranges, count).await
+            self.as_frames(segment, next_hop, key.address, &plan.source_ranges, count, kind).await
         } else {
-            self.through_stack(key.address, &plan.source_ranges, count).await
+            self.through_stack(key.address, &plan.source_ranges, count, kind).await
         };
-        let tally = sent.map_err(not_sent)?;
+        let mut tally = sent.map_err(not_sent)?;
+        if kind == ProbeKind::Dry {
+            tally = self.answering.borrow_mut().record(&self.answerer(key), tally, Instant::now());
+        }
         count_probes(kind_label(key.kind), tally);
         Ok(tally)
     }
 
-    async fn through_stack(&self, destination: SocketAddr, source_ranges: &[IpNet], count: usize) -> io::Result<Tally> {
-        let sequence = self.wire.next_sequence();
+    async fn through_stack(
+        &self,
+        destination: SocketAddr,
+        source_ranges: &[IpNet],
+        count: usize,
+        kind: ProbeKind,
+    ) -> io::Result<Tally> {
+        let sequence = self.wire.next_sequence(kind);
         let Some(stack) = Stack::open(destination.ip(), sequence)? else {
             // A client's connection would be rejected by the routes too.
             return Ok(Tally::failed(count, Failure::Rejected));
@@ -329,9 +383,10 @@ impl Prober {
         destination: SocketAddr,
         source_ranges: &[IpNet],
         count: usize,
+        kind: ProbeKind,
     ) -> io::Result<Tally> {
         check_admitted(segment.source, source_ranges)?;
-        let sequence = self.wire.next_sequence();
+        let sequence = self.wire.next_sequence(kind);
         let frames = Frames::open(&self.wire, segment, next_hop, sequence)?;
         handshake::probe(frames, segment.source, destination, sequence, count).await
     }

@@ -1,8 +1,14 @@
 //! Tests paths on demand, for `fairlead check` and `fairlead why`.
 //!
 //! Queries share their running and recent tests, so that many callers cost no more probes than one.
+//!
+//! A path first gets a *light* test: dry probes, one real probe, and one SYN straight to each endpoint. What reaches an
+//! endpoint and passes is not repeated for 30 s. Only a sign of failure leads to the *thorough* test, a burst of probes
+//! that are treated like clients.
 
+use super::endpoints::{BUDGET_PERIOD, Size};
 use super::full_size;
+use super::kind::ProbeKind;
 use super::obstacle::Obstacle;
 use super::prober::Prober;
 use super::selection::Selector;
@@ -41,6 +47,8 @@ pub(super) struct Queries {
     /// Limits the tests of paths to [`MAX_IN_FLIGHT`].
     permits: Rc<Semaphore>,
     path_tests: RefCell<BTreeMap<Key, PathTest>>,
+    /// The recent real probes of light tests that have passed.
+    passes: Rc<RefCell<BTreeMap<Key, Pass>>>,
     /// By the endpoint's address. The MTU is the same for all of its ports.
     full_size_tests: RefCell<BTreeMap<IpAddr, Test>>,
 }
@@ -58,6 +66,11 @@ struct PathTest {
     test: Test,
 }
 
+struct Pass {
+    plan: Plan,
+    at: Instant,
+}
+
 /// What a query has found out about a path that it could probe.
 struct Examined {
     finding: Finding,
@@ -73,20 +86,23 @@ impl Queries {
             selector: RefCell::default(),
             permits: Rc::new(Semaphore::new(MAX_IN_FLIGHT)),
             path_tests: RefCell::default(),
+            passes: Rc::default(),
             full_size_tests: RefCell::default(),
         }
     }
 
-    /// Answers a query within [`TIME_LIMIT`]. A sample begins with the Services that are `failing`.
+    /// Answers a query within [`TIME_LIMIT`]. The Services that are `failing` come first, and get no light test.
     pub async fn answer(&self, query: &PathQuery, failing: &BTreeSet<NamespacedName>) -> Answered {
         let deadline = Instant::now() + TIME_LIMIT;
         self.wait_for_programming().await;
         self.prober.refresh();
         self.path_tests.borrow_mut().retain(|_, path| path.test.is_reusable());
-        self.full_size_tests.borrow_mut().retain(|_, test| test.is_reusable());
+        self.passes.borrow_mut().retain(|_, pass| pass.at.elapsed() < BUDGET_PERIOD);
+        self.full_size_tests.borrow_mut().retain(|_, test| test.is_reusable() || test.is_within_budget_period());
 
         let selection = self.selector.borrow_mut().select(&self.prober, query, failing);
-        let examinations = join_all(selection.targets.iter().map(|target| self.examine(target, deadline))).await;
+        let examine = |target| self.examine(target, failing, deadline);
+        let examinations = join_all(selection.targets.iter().map(examine)).await;
 
         let this_node = &self.prober.facts.node_name;
         let mut results: Vec<PathResult> = selection.unserved.iter().map(|name| unserved(name, this_node)).collect();
@@ -122,7 +138,12 @@ impl Queries {
     }
 
     /// Tests a path, and then its endpoints with full-size packets.
-    async fn examine(&self, target: &Target, deadline: Instant) -> Result<Examined, Obstacle> {
+    async fn examine(
+        &self,
+        target: &Target,
+        failing: &BTreeSet<NamespacedName>,
+        deadline: Instant,
+    ) -> Result<Examined, Obstacle> {
         let key = &target.key;
         if !self.is_enabled {
             return Err(Obstacle::ProbesOff);
@@ -132,7 +153,7 @@ impl Queries {
             return Err(Obstacle::NotProgrammed);
         }
 
-        let finding = self.path_test(key, plan, deadline).finding_by(deadline).await;
+        let finding = self.path_test(key, plan, failing.contains(&key.service), deadline).finding_by(deadline).await;
         // Full-size packets go straight from this node to the endpoints, which is the way only of its own paths.
         if finding != Finding::Passed || key.scope != Scope::Own {
             return Ok(Examined { finding, gap: String::new() });
@@ -142,9 +163,15 @@ impl Queries {
 
     /// Fails if full-size packets to one of `endpoints` are lost.
     async fn examine_sizes(&self, endpoints: &[SocketAddr], deadline: Instant) -> Examined {
-        let test_endpoint = async |endpoint: &SocketAddr| match self.full_size_test(*endpoint) {
-            Some(test) => test.finding_by(deadline).await,
-            None => Finding::NotTested("the query has more endpoints than are tested".to_owned()),
+        let test_endpoint = async |endpoint: &SocketAddr| {
+            let accepted = timeout_at(deadline, self.prober.endpoints.accepted_size(*endpoint, Size::Full)).await;
+            if accepted == Ok(Some(Size::Full)) {
+                return Finding::Passed;
+            }
+            match self.full_size_test(*endpoint) {
+                Some(test) => test.finding_by(deadline).await,
+                None => Finding::NotTested("the query has more endpoints than are tested".to_owned()),
+            }
         };
         let mut gap = String::new();
         for finding in join_all(endpoints.iter().map(test_endpoint)).await {
@@ -158,14 +185,16 @@ impl Queries {
     }
 
     /// Returns the running or recent test of a path, or starts one that ends by `deadline`.
-    fn path_test(&self, key: &Key, plan: &Plan, deadline: Instant) -> Test {
+    fn path_test(&self, key: &Key, plan: &Plan, is_suspect: bool, deadline: Instant) -> Test {
         let mut tests = self.path_tests.borrow_mut();
         if let Some(known) = tests.get(key)
             && known.plan == *plan
         {
             return known.test.clone();
         }
-        let run = test_path(self.prober.clone(), self.permits.clone(), key.clone(), plan.clone());
+        let tester =
+            Tester { prober: self.prober.clone(), passes: self.passes.clone(), key: key.clone(), plan: plan.clone() };
+        let run = tester.run(self.permits.clone(), is_suspect);
         let test = Test::start(async move { timeout_at(deadline, run).await.unwrap_or_else(|_| late()) });
         tests.insert(key.clone(), PathTest { plan: plan.clone(), test: test.clone() });
         test
@@ -187,14 +216,64 @@ impl Queries {
     }
 }
 
-/// Waits for one of the `permits`, and tests a path with a whole burst.
-async fn test_path(prober: Rc<Prober>, permits: Rc<Semaphore>, key: Key, plan: Plan) -> Finding {
-    // The semaphore is never closed, so this is always a permit.
-    let _permit = permits.acquire().await;
-    let tested = prober.test(&key, &plan, plan.backends.burst_size(), FRESH).await;
-    match tested.finding {
-        Some(finding) => finding,
-        None => Finding::NotTested("the Service changed during the test".to_owned()),
+/// What the test of one path needs. It owns all of that, because the test may outlive its query.
+struct Tester {
+    prober: Rc<Prober>,
+    passes: Rc<RefCell<BTreeMap<Key, Pass>>>,
+    key: Key,
+    plan: Plan,
+}
+
+impl Tester {
+    /// Waits for one of the `permits`, and tests the path.
+    async fn run(self, permits: Rc<Semaphore>, is_suspect: bool) -> Finding {
+        // The semaphore is never closed, so this is always a permit.
+        let _permit = permits.acquire().await;
+        if !is_suspect {
+            let (dry, real, endpoints) = futures::join!(self.passes_dry(), self.passes_real(), self.endpoints_accept());
+            if dry && real && endpoints {
+                return Finding::Passed;
+            }
+        }
+        let count = self.plan.backends.burst_size();
+        let tested = self.prober.test(&self.key, &self.plan, count, FRESH, ProbeKind::LikeClient).await;
+        match tested.finding {
+            Some(finding) => finding,
+            None => Finding::NotTested("the Service changed during the test".to_owned()),
+        }
+    }
+
+    async fn passes_dry(&self) -> bool {
+        let Self { prober, key, plan, .. } = self;
+        if prober.is_paused(key) {
+            return true;
+        }
+        // Otherwise the whole burst may reach the endpoints.
+        let is_known_to_answer = prober.answering.borrow().is_known_to_answer(&prober.answerer(key));
+        let count = if is_known_to_answer { plan.backends.burst_size() } else { 1 };
+        let sample = prober.sample(key, plan, count, FRESH, ProbeKind::Dry).await;
+        sample.is_ok_and(|tally| !tally.is_suspicious(plan.backends))
+    }
+
+    async fn passes_real(&self) -> bool {
+        let Self { prober, passes, key, plan } = self;
+        // Without dry probes, nothing else tests this path.
+        let is_needed = plan.gets_real_probe || prober.is_paused(key);
+        let has_just_passed = passes.borrow().get(key).is_some_and(|pass| pass.plan == *plan);
+        if !is_needed || has_just_passed {
+            return true;
+        }
+        let sample = prober.sample(key, plan, 1, FRESH, ProbeKind::Real).await;
+        let has_passed = sample.is_ok_and(|tally| tally.accepted > 0);
+        if has_passed {
+            passes.borrow_mut().insert(key.clone(), Pass { plan: plan.clone(), at: Instant::now() });
+        }
+        has_passed
+    }
+
+    async fn endpoints_accept(&self) -> bool {
+        let ask = |endpoint: &SocketAddr| self.prober.endpoints.accepted_size(*endpoint, Size::Full);
+        join_all(self.plan.controls.iter().map(ask)).await.iter().all(Option::is_some)
     }
 }
 
@@ -227,6 +306,12 @@ impl Test {
         };
         let has_evidence = !matches!(ended.finding, Finding::NotTested(_));
         has_evidence && ended.at.elapsed() < REUSE_TIME
+    }
+
+    /// Returns whether the test has found no fault, and it is too early to send its endpoint more SYNs.
+    fn is_within_budget_period(&self) -> bool {
+        let Some(ended) = self.0.peek() else { return false };
+        !matches!(ended.finding, Finding::Failed(_)) && ended.at.elapsed() < BUDGET_PERIOD
     }
 
     /// Waits for the finding, but not beyond `deadline`.

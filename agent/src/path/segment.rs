@@ -1,10 +1,11 @@
 //! Encodes the TCP segments of probes, parses their replies, and builds the kernel filters that select those. Pure.
 
+use super::kind::ProbeKind;
 use crate::packet::Mac;
 use crate::packet::bpf::{self, Filter, Verdict};
 use crate::packet::ethernet::{self, ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame};
 use crate::packet::ip::{self, TCP};
-use crate::packet::tcp::{self, ACK, RST, SYN};
+use crate::packet::tcp::{self, ACK, PROBE_WINDOW, RST, SYN};
 use std::net::{IpAddr, SocketAddr};
 
 /// Linux's default, so that a probe gets as far as a client's packet.
@@ -29,6 +30,8 @@ pub(super) struct Reply {
     /// The sequence number of the SYN.
     pub sequence: u32,
     pub is_reset: bool,
+    /// Whether it is a reset with which a node's own rules have answered a dry probe.
+    pub is_marked: bool,
     pub max_segment_size: Option<u16>,
 }
 
@@ -64,6 +67,7 @@ impl Flow {
             sequence,
             acknowledged,
             flags,
+            window: if is_syn { ProbeKind::of(sequence).window() } else { 0 },
             max_segment_size: if is_syn { Some(MAX_SEGMENT_SIZE) } else { None },
         };
         header.encode(self.source.ip(), self.destination.ip())
@@ -132,15 +136,19 @@ fn parse_ipv6(bytes: &[u8]) -> Option<(IpAddr, Reply)> {
 pub(super) fn parse_tcp(segment: &[u8]) -> Option<Reply> {
     let header = tcp::Header::parse(segment)?;
     let answers_syn = header.flags & ACK != 0 && header.flags & (SYN | RST) != 0;
-    if !answers_syn {
+    // On a bridge, a node sends a dry probe back instead of resetting it. That means the same.
+    let is_sent_back = header.flags == SYN && header.window == PROBE_WINDOW;
+    if !answers_syn && !is_sent_back {
         return None;
     }
+    let is_reset = header.flags & RST != 0 || is_sent_back;
     Some(Reply {
         local_port: header.destination_port,
         remote_port: header.source_port,
         // The reply acknowledges the number after the SYN's.
         sequence: header.acknowledged.wrapping_sub(1),
-        is_reset: header.flags & RST != 0,
+        is_reset,
+        is_marked: is_reset && header.window == PROBE_WINDOW,
         max_segment_size: header.max_segment_size,
     })
 }
@@ -206,7 +214,7 @@ mod tests {
         fn parses_exactly_the_replies(sequence: u32, flags: u8) {
             for flow in reply_flows() {
                 let (is_reset, max_segment_size) = (flags & RST != 0, (flags & SYN != 0).then_some(1_220));
-                let reply = Reply { local_port: 40001, remote_port: 80, sequence, is_reset, max_segment_size };
+                let reply = Reply { local_port: 40001, remote_port: 80, sequence, is_reset, is_marked: false, max_segment_size };
                 let expected = (flags & ACK != 0 && flags & (SYN | RST) != 0).then_some((flow.source.ip(), reply));
                 prop_assert_eq!(parse_frame(&reply_frame(flow, sequence.wrapping_add(1), flags)), expected);
             }

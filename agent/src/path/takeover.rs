@@ -9,12 +9,10 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
-/// The interval between rounds. With the limits below, that makes 10 probes a second to one holder, and 20 in all.
-pub(super) const ROUND: Duration = Duration::from_millis(200);
-/// Maximum number of probes in a round.
+/// The interval between rounds. With the limit below, that makes 2 probes a second to one holder, and 8 in all.
+pub(super) const ROUND: Duration = Duration::from_millis(500);
+/// Maximum number of probes in a round, each to another holder.
 const PROBES_PER_ROUND: usize = 4;
-/// The number of probes in a turn, if the round has room. Two find a fault sooner that only some connections meet.
-const PROBES_PER_FULL_TURN: usize = 2;
 /// A holder is probed in every round by a first successor, and at least in every third by the others.
 const MAX_ROUNDS_BETWEEN: usize = 3;
 /// Maximum number of addresses that one round takes from a sweep.
@@ -53,8 +51,6 @@ pub(super) struct Turn {
     pub address: IpAddr,
     /// Counts the visits to this address, so that they can take turns among its ports.
     pub visit: usize,
-    /// The number of handshakes.
-    pub probes: usize,
 }
 
 /// An address that a sweep has reached.
@@ -93,12 +89,10 @@ impl Schedule {
             self.last_holder = Some(last.clone());
         }
 
-        let has_room = due.len() * PROBES_PER_FULL_TURN <= PROBES_PER_ROUND;
-        let probes = if has_room { PROBES_PER_FULL_TURN } else { 1 };
         let mut turns = Vec::new();
         for name in due {
             if let Some(holder) = self.holders.get_mut(&name) {
-                turns.push(holder.take_turn(name, probes));
+                turns.push(holder.take_turn(name));
             }
         }
         turns
@@ -143,11 +137,11 @@ impl Holder {
         round.is_multiple_of(rounds_between)
     }
 
-    fn take_turn(&mut self, name: String, probes: usize) -> Turn {
+    fn take_turn(&mut self, name: String) -> Turn {
         self.turns = self.turns.wrapping_add(1);
         let count = self.addresses.len();
         let address = self.addresses[self.turns % count].address;
-        Turn { holder: name, address, visit: self.turns / count, probes }
+        Turn { holder: name, address, visit: self.turns / count }
     }
 }
 
@@ -174,7 +168,7 @@ mod tests {
     fn rate_is_capped_and_every_address_gets_a_turn() {
         let many: Vec<_> = (0..200).map(|number| watched(number, &format!("n{}", number % 50), 0)).collect();
         let turns = turns(&many, 50);
-        assert_eq!(turns.iter().map(|turn| turn.probes).sum::<usize>(), 50 * PROBES_PER_ROUND);
+        assert_eq!(turns.len(), 50 * PROBES_PER_ROUND);
         assert_eq!(turns.iter().map(|turn| turn.address).collect::<BTreeSet<_>>().len(), 200);
     }
 

@@ -61,6 +61,10 @@ pub(super) struct Plan {
     /// The endpoints that get control probes, at the addresses where this node reaches them.
     pub controls: Vec<SocketAddr>,
     pub backends: Backends,
+    /// Whether the endpoints see the prober's own address, which they may treat unlike any client's.
+    pub keeps_source: bool,
+    /// Whether this node sends the one real probe that a query spends on the path.
+    pub gets_real_probe: bool,
 }
 
 /// This host's place on the Ethernet segment of a LoadBalancer address.
@@ -77,6 +81,8 @@ pub(super) struct EthernetSegment {
     pub holder: Option<Mac>,
     /// Whether the owner may answer on several of its interfaces.
     pub may_have_several: bool,
+    /// The nodes that would take the address over.
+    pub successors: Vec<String>,
 }
 
 /// What this node knows of itself.
@@ -269,7 +275,10 @@ impl Lister<'_> {
             return Err(Obstacle::NotServedOnPort);
         }
         let segment = self.segment(ip, assigned).ok_or(Obstacle::OtherSegment)?;
-        Ok(Plan { segment: Some(segment), ..plan })
+        // After translation, the address and the NodePort go the same way, so one real probe does for both.
+        let is_first_successor = assigned.successors.first().is_none_or(|first| *first == self.vantage.facts.node_name);
+        let gets_real_probe = port.node_port.is_none() && is_first_successor;
+        Ok(Plan { segment: Some(segment), gets_real_probe, ..plan })
     }
 
     /// Returns `None` if this host has no usable interface on the segment of `ip`.
@@ -293,11 +302,15 @@ impl Lister<'_> {
             link_local: interfaces.link_local(interface),
             holder: watched.map(|watched| watched.holder_mac),
             may_have_several: assigned.interfaces.len() > 1 || !interfaces.is_on_link(interface, ip),
+            successors: assigned.successors.clone(),
         })
     }
 
     /// Plans probes of `port` at any address of this kind, with the endpoints of `control_port` as controls.
     fn plan_port(&self, kind: PathKind, port: &PortPlan, control_port: &PortPlan) -> Result<Plan, Obstacle> {
+        if !annotations::allows_probes(&self.item.annotations) {
+            return Err(Obstacle::OptedOut);
+        }
         if port.protocol != Protocol::Tcp {
             return Err(Obstacle::NotTcp);
         }
@@ -324,7 +337,8 @@ impl Lister<'_> {
             are_ejected: ejection.is_none_or(|value| value != "false"),
             are_sticky: port.affinity_seconds.is_some(),
         };
-        Ok(Plan { segment: None, source_ranges, controls, backends })
+        let keeps_source = !is_internal && port.external_local;
+        Ok(Plan { segment: None, source_ranges, controls, backends, keeps_source, gets_real_probe: true })
     }
 
     fn push(&mut self, kind: PathKind, address: SocketAddr, plan: Result<Plan, Obstacle>) {

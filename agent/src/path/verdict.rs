@@ -22,6 +22,10 @@ const SUSPICIOUS_LOSSES: usize = 3;
 const SUSPECTED_LOSS_PERCENT: usize = 25;
 /// The share of lost first SYNs at which a path has failed.
 const FAILED_LOSS_PERCENT: usize = 40;
+/// The same two shares for dry probes. They have no controls that would show the network's own loss, so these lie above
+/// the 28% that a switch causes by dropping 15% of all frames. A node that cannot forward loses at least half.
+const DRY_SUSPECTED_LOSS_PERCENT: usize = 36;
+const DRY_FAILED_LOSS_PERCENT: usize = 48;
 /// Up to this multiple of the controls' loss, a path's loss is put down to the network.
 const NETWORK_LOSS_FACTOR: usize = 3;
 
@@ -44,6 +48,14 @@ pub(super) struct Tally {
     pub failed: usize,
     /// The greatest of the failures.
     pub failure: Option<Failure>,
+    pub resets: Resets,
+}
+
+/// Those of the accepted dry probes that were answered with a reset. Any other has reached an endpoint.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Resets {
+    pub marked: usize,
+    pub plain: usize,
 }
 
 /// What a verdict depends on besides the probes.
@@ -134,6 +146,10 @@ impl Add for Tally {
             retried: self.retried + other.retried,
             failed: self.failed + other.failed,
             failure: self.failure.max(other.failure),
+            resets: Resets {
+                marked: self.resets.marked + other.resets.marked,
+                plain: self.resets.plain + other.resets.plain,
+            },
         }
     }
 }
@@ -174,6 +190,34 @@ pub(super) fn judge(path: Tally, by_endpoint: &[Tally], backends: Backends) -> F
         return Finding::Passed;
     };
     Finding::Failed(Fault::of_burst(verdict, "succeed only after their SYN is repeated", path, endpoints))
+}
+
+/// Judges a burst of dry probes. No endpoint has a part in their failure.
+pub(super) fn judge_dry(path: Tally, backends: Backends) -> Finding {
+    let fault = |verdict, symptom: &str| {
+        let message = format!("{} {symptom}, before they get to an endpoint", subject(path));
+        Finding::Failed(Fault { verdict, is_total: path.accepted == 0, has_failing_endpoint: false, message })
+    };
+    if path.has_certain_failures()
+        && let Some(failure) = path.failure
+    {
+        return fault(Verdict::PathFailed, failure.describe());
+    }
+    // Only a large burst measures loss, and only one whose repeated SYNs may take another way can hide a fault.
+    if path.sent() < LARGE_BURST || !backends.are_chosen_anew() {
+        return Finding::Passed;
+    }
+    let loss = path.loss_percent();
+    if loss < DRY_SUSPECTED_LOSS_PERCENT {
+        return Finding::Passed;
+    }
+    let verdict = if loss < DRY_FAILED_LOSS_PERCENT { Verdict::Suspected } else { Verdict::PathFailed };
+    fault(verdict, "lose their first SYN")
+}
+
+/// Begins the message about a burst that has failed.
+fn subject(path: Tally) -> &'static str {
+    if path.accepted == 0 { "connections" } else { "some connections" }
 }
 
 /// Returns a tally in which each endpoint counts once: as failed if all of its controls failed, otherwise as accepted.
@@ -274,6 +318,12 @@ impl Fault {
         ))
     }
 
+    /// A path fails, but this node reaches no endpoint itself.
+    pub fn without_endpoints() -> Self {
+        let message = "connections fail, and so do direct ones to the endpoints".to_owned();
+        Self { verdict: Verdict::EndpointsUnreachable, is_total: true, has_failing_endpoint: true, message }
+    }
+
     /// A fault that needs no controls, because no endpoint can cause it.
     fn of_address(message: String) -> Self {
         Self { verdict: Verdict::PathFailed, is_total: true, has_failing_endpoint: false, message }
@@ -282,7 +332,7 @@ impl Fault {
     /// `symptom` completes a sentence that begins with "connections". `endpoints` is from [`count_endpoints`].
     fn of_burst(verdict: Verdict, symptom: &str, path: Tally, endpoints: Tally) -> Self {
         let is_total = path.accepted == 0;
-        let subject = if is_total { "connections" } else { "some connections" };
+        let subject = subject(path);
         let comparison = match endpoints.failure {
             None => "although the endpoints accept direct ones".to_owned(),
             Some(failure) if endpoints.accepted == 0 => {
@@ -304,7 +354,19 @@ mod tests {
     use super::*;
 
     fn tally((accepted, failed): (usize, usize), failure: Failure) -> Tally {
-        Tally { accepted, retried: 0, failed, failure: (failed > 0).then_some(failure) }
+        Tally { accepted, failed, failure: (failed > 0).then_some(failure), ..Tally::default() }
+    }
+
+    #[test]
+    fn dry_probes_tell_a_node_that_cannot_forward_from_a_lossy_network() {
+        let backends = Backends { count: 2, are_ejected: true, are_sticky: false };
+        let verdict = |retried| match judge_dry(Tally { retried, ..Tally::accepted(LARGE_BURST) }, backends) {
+            Finding::Failed(fault) => Some(fault.verdict),
+            Finding::Passed | Finding::NotTested(_) => None,
+        };
+        assert_eq!([18, 26, 32].map(verdict), [None, Some(Verdict::Suspected), Some(Verdict::PathFailed)]);
+        let blocked = judge_dry(Tally::failed(4, Failure::Timeout), backends);
+        assert!(matches!(blocked, Finding::Failed(Fault { verdict: Verdict::PathFailed, is_total: true, .. })));
     }
 
     #[test]

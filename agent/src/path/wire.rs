@@ -3,14 +3,16 @@
 //! Closing a packet socket waits for an RCU grace period, so all probes share one socket per protocol. It is open only
 //! while it is in use.
 //!
-//! A reply finds its probe by the sequence number that it acknowledges, which has three parts:
+//! A reply finds its probe by the sequence number that it acknowledges, which has four parts:
 //!
 //! | Bits | Tell apart | For |
 //! |---|---|---|
 //! | The first 12 | Runs of the agent | The filters of the shared sockets, which keep real connections out |
-//! | The next 16 | Bursts | The delivery to a subscriber |
+//! | The next 4 | Kinds of probes | The rules of the probed node |
+//! | The next 12 | Bursts | The delivery to a subscriber |
 //! | The last 4 | Attempts | The burst itself |
 
+use super::kind::ProbeKind;
 use super::segment::{self, Layout, Reply};
 use crate::packet::bpf::{self, Filter, Verdict};
 use crate::packet::ethernet::{self, ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6};
@@ -37,6 +39,9 @@ const QUEUE_CAPACITY: usize = 128;
 const RUN_MASK: u32 = 0xfff0_0000;
 /// The bits of a sequence number that are the same in all probes of one burst.
 pub(super) const BURST_MASK: u32 = 0xffff_fff0;
+
+/// The number of bursts after which their sequence numbers repeat.
+const BURSTS: u16 = 4_096;
 
 /// What a socket receives.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -146,11 +151,11 @@ impl Wire {
     }
 
     /// Returns the first sequence number of a new burst.
-    pub fn next_sequence(&self) -> u32 {
-        let burst = self.bursts.get().wrapping_add(1);
+    pub fn next_sequence(&self, kind: ProbeKind) -> u32 {
+        let burst = (self.bursts.get() + 1) % BURSTS;
         self.bursts.set(burst);
         let attempt_bits = BURST_MASK.trailing_zeros();
-        self.run | (u32::from(burst) << attempt_bits)
+        self.run | kind.sequence_bits() | (u32::from(burst) << attempt_bits)
     }
 
     /// Subscribes to `topic`, with `interface` as the way out.

@@ -75,6 +75,8 @@ pub(super) fn start(
         link: failover.link.clone(),
         reporter: conditions.clone(),
         addresses,
+        client_failures: failover.ejections.client_failures(),
+        inventory: inventory.clone(),
         is_enabled: options.probe_paths,
     };
     failover.paths = Some(path::start(context, tasks, cancel));

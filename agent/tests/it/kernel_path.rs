@@ -275,9 +275,13 @@ async fn finds_an_mtu_black_hole_only_where_connections_would_meet_it() {
 
     lan.run("n2", "ip link set eth0 mtu 1400");
     cluster.expect_all_to_pass().await;
-    // A firewall that drops every SYN with data.
-    lan.run("n1", "nft add rule netdev fault in ip length > 44 ip protocol tcp drop");
-    tokio::time::sleep(Duration::from_millis(1_100)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn firewall_that_drops_every_syn_with_data_is_no_mtu_black_hole() {
+    let lan = Lan::build("pd");
+    drop_on_arrival(&lan, "n1", "ip length > 44 ip protocol tcp");
+    let mut cluster = Cluster::start(&lan, Mode::Nftables, view(1, &[], |_| ()), [true; 2]).await;
     cluster.expect_all_to_pass().await;
 }
 

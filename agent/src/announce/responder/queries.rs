@@ -81,6 +81,7 @@ impl Responder {
                     holder_mac,
                     interface: id.segment.interface,
                     rank: *rank as usize,
+                    has_failing_clients: false,
                 });
             }
         }

@@ -26,6 +26,8 @@ pub(crate) struct Jump {
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Position {
     Anywhere,
+    /// No rule may precede it. At most one jump of a built-in chain may ask for this.
+    First,
     /// Only Fairlead's other jumps may precede it. Two of them that both had to be first would displace each other for
     /// ever.
     BeforeForeignRules {
@@ -37,7 +39,11 @@ pub(crate) enum Position {
 impl Position {
     /// Returns whether `rule` may come before the jump.
     pub fn may_follow(&self, rule: &str) -> bool {
-        let Self::BeforeForeignRules { chain_prefix } = self else { return true };
+        let chain_prefix = match self {
+            Self::Anywhere => return true,
+            Self::First => return false,
+            Self::BeforeForeignRules { chain_prefix } => chain_prefix,
+        };
         let target = target_of(rule);
         let Some((prefix, _)) = target.split_once('-') else { return false };
         let is_iptables_mode = match chain_prefix {

@@ -129,6 +129,13 @@ pub(crate) fn match_family(family: Family) -> &'static str {
     }
 }
 
+/// Returns whether the name of an interface can stand in a rule. Linux allows quotes and backslashes in it, which would
+/// end or change the rule.
+pub(crate) fn needs_no_escaping(name: &str) -> bool {
+    let is_plain = |byte: u8| byte.is_ascii_graphic() && !b"\"'\\".contains(&byte);
+    !name.is_empty() && name.bytes().all(is_plain)
+}
+
 /// How many rules and elements a table has.
 ///
 /// Drift is judged by these counts, because the kernel lists rules as bytecode that only `nft` can translate back, and

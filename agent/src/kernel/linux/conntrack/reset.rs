@@ -185,6 +185,7 @@ impl End {
             // With 0, conntrack would take a SYN-ACK for the start of a new connection.
             acknowledged: 1,
             flags: self.flags,
+            window: tcp::USUAL_WINDOW,
             max_segment_size: None,
         };
         // The address of a raw socket has no port.
