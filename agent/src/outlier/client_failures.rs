@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// How long a failure counts as recent.
-const RECENT: Duration = Duration::from_secs(30);
+pub(super) const RECENT: Duration = Duration::from_secs(30);
 /// Maximum number of Services in each set.
 pub(super) const MAX_SERVICES: usize = 1_000;
 
@@ -14,7 +14,8 @@ pub(super) const MAX_SERVICES: usize = 1_000;
 pub(crate) struct ClientFailures {
     /// In the last 30 s, an endpoint has refused a client or left its SYN unanswered.
     pub(crate) recent: BTreeSet<NamespacedName>,
-    /// An endpoint that is still in the rules has answered no client for seconds, although clients keep trying.
+    /// An endpoint that is still in the rules has answered no client for seconds, although clients keep trying. Or this
+    /// node drops the answers.
     pub(crate) persistent: BTreeSet<NamespacedName>,
 }
 
@@ -31,9 +32,9 @@ impl RecentFailures {
         }
     }
 
-    /// Returns the Services whose failure is still recent, and forgets the others.
-    pub(super) fn services(&mut self, now: Instant) -> BTreeSet<NamespacedName> {
-        self.0.retain(|_, failed_at| now < *failed_at + RECENT);
+    /// Returns the Services that have failed in the last `period`, and forgets the others.
+    pub(super) fn services(&mut self, period: Duration, now: Instant) -> BTreeSet<NamespacedName> {
+        self.0.retain(|_, failed_at| now < *failed_at + period);
         self.0.keys().cloned().collect()
     }
 }

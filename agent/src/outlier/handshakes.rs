@@ -11,6 +11,9 @@
 //! A SYN counts before this node's firewalls, and a forwarded SYN-ACK after them, so a node that drops either sees its
 //! clients fail. The SYNs of path probes do not count.
 //!
+//! The node's own clients still get their answers if it drops only forwarded ones. A SYN-ACK for another host therefore
+//! adds its endpoint to `unforwarded` on arrival, unless one has just been `forwarded`, and removes it when it leaves.
+//!
 //! Invariant: the table changes no packet and no verdict.
 
 use crate::failover_timers::ejection::UNANSWERED_TIMEOUT;
@@ -50,6 +53,8 @@ pub(super) const UNANSWERED: TimedSet =
     TimedSet { name: "unanswered", size: MAX_UNANSWERED, timeout: UNANSWERED_TIMEOUT };
 pub(super) const RETRIED: TimedSet = TimedSet { name: "retried", size: MAX_UNANSWERED, timeout: RETRIED_TIMEOUT };
 pub(super) const USED: TimedSet = TimedSet { name: "used", size: MAX_ANSWERED, timeout: USED_TIMEOUT };
+pub(super) const UNFORWARDED: TimedSet = TimedSet { name: "unforwarded", ..UNANSWERED };
+const FORWARDED: TimedSet = TimedSet { name: "forwarded", ..ANSWERED };
 const ANSWERED: TimedSet = TimedSet { name: "answered", size: MAX_ANSWERED, timeout: ANSWERED_TIMEOUT };
 
 /// The table of one family, in the network namespace of the calling thread.
@@ -106,7 +111,7 @@ fn plan(family: Family, is_ipvs: bool) -> Table {
         let key = format!("type {address_type} . inet_service;");
         Set::dynamic(name, &format!("{key} size {size}; flags dynamic,timeout; timeout {milliseconds}ms;"))
     };
-    let sets = [UNANSWERED, RETRIED, ANSWERED, USED].map(declare).into();
+    let sets = [UNANSWERED, RETRIED, ANSWERED, USED, UNFORWARDED, FORWARDED].map(declare).into();
 
     // Conntrack knows the endpoint in both directions, whether or not the packet has been translated yet.
     let endpoint = format!("ct reply {} saddr . ct reply proto-src", family_name(family));
@@ -125,7 +130,7 @@ fn plan(family: Family, is_ipvs: bool) -> Table {
         vec![format!("ct direction original tcp window != {PROBE_WINDOW} {endpoint} != @answered goto client-syn")];
     if !is_ipvs {
         // A SYN-ACK that has arrived for another host is left to the forward hook.
-        classify.push("ct direction reply meta iif != 0 fib daddr type != local return".to_owned());
+        classify.push("ct direction reply meta iif != 0 fib daddr type != local goto answer-arrives".to_owned());
     }
     classify.push("ct direction reply goto answer".to_owned());
     let mut chains = vec![
@@ -143,7 +148,15 @@ fn plan(family: Family, is_ipvs: bool) -> Table {
         chains.push(TableChain::base(hook, &format!("filter hook {hook}"), priority, rules));
     }
     if !is_ipvs {
-        let rules = vec![format!("{is_handshake} ct direction reply jump answer")];
+        let arrives = vec![format!("meta l4proto tcp {endpoint} != @forwarded add @unforwarded {{ {endpoint} }}")];
+        let leaves = vec![
+            format!("meta l4proto tcp delete @unforwarded {{ {endpoint} }}"),
+            format!("meta l4proto tcp update @forwarded {{ {endpoint} }}"),
+            "goto answer".to_owned(),
+        ];
+        chains.push(TableChain::regular("answer-arrives", arrives));
+        chains.push(TableChain::regular("answer-leaves", leaves));
+        let rules = vec![format!("{is_handshake} ct direction reply jump answer-leaves")];
         chains.push(TableChain::base("forward", "filter hook forward", AFTER_FIREWALLS, rules));
     }
     Table { sets, chains }

@@ -1,7 +1,7 @@
 //! The passive signal: keeps the kernel's handshake tables installed, and reads which endpoints do not answer.
 
 use crate::kernel::keeper::Inventory;
-use crate::outlier::handshakes::{HandshakeTable, RETRIED, TimedSet, UNANSWERED, USED};
+use crate::outlier::handshakes::{HandshakeTable, RETRIED, TimedSet, UNANSWERED, UNFORWARDED, USED};
 use crate::outlier::readings::{Reading, Readings, Times};
 use crate::outlier::traffic::Traffic;
 use crate::plan::Family;
@@ -13,6 +13,8 @@ use std::time::{Duration, Instant};
 const PAUSE_PER_ENDPOINT: Duration = Duration::from_micros(100);
 /// Interval between readings of the endpoints that answer, while those matter. The same pause is added to it.
 const ANSWERS_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between readings of the answers that were not forwarded. One counts if it is this old, too.
+const UNFORWARDED_INTERVAL: Duration = Duration::from_millis(400);
 /// Interval between checks that nobody has removed a table's rules, and the minimum between two installations.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// Longest delay before a failed installation is retried.
@@ -25,6 +27,7 @@ pub(super) struct Signal {
     families: BTreeMap<Family, FamilySignal>,
     next_read_at: Instant,
     next_answers_at: Instant,
+    next_unforwarded_at: Instant,
 }
 
 struct FamilySignal {
@@ -42,6 +45,7 @@ impl Signal {
             inventory,
             families: BTreeMap::new(),
             next_answers_at: Instant::now(),
+            next_unforwarded_at: Instant::now(),
             next_read_at: Instant::now(),
         }
     }
@@ -86,6 +90,21 @@ impl Signal {
             }
         }
         Some(traffic)
+    }
+
+    /// Returns the endpoints whose answers reach this node and do not leave it, or none if no reading is due. Blocks.
+    pub(super) fn unforwarded(&mut self) -> Vec<SocketAddr> {
+        let now = Instant::now();
+        let mut endpoints = Vec::new();
+        if now < self.next_unforwarded_at {
+            return endpoints;
+        }
+        self.next_unforwarded_at = now + UNFORWARDED_INTERVAL;
+        for signal in self.families.values_mut() {
+            let old = signal.table.read(UNFORWARDED).into_iter().filter(|(_, age)| *age >= UNFORWARDED_INTERVAL);
+            endpoints.extend(old.map(|(endpoint, _)| endpoint));
+        }
+        endpoints
     }
 
     /// Returns the end of the pause after the last reading.

@@ -6,11 +6,12 @@
 //! Invariant: an ejection is listed, reported and rescued only after the kernel has accepted it.
 
 use crate::outlier::active::{ActiveChecks, Check};
-use crate::outlier::client_failures::{ClientFailures, MAX_SERVICES, RecentFailures};
+use crate::outlier::client_failures::{ClientFailures, MAX_SERVICES, RECENT, RecentFailures};
 use crate::outlier::detector::Reason;
 use crate::outlier::index::{EndpointIndex, Entry, Members};
 use crate::outlier::prober::{Observations, Prober, Step};
 use crate::outlier::rescue::Rescues;
+use crate::outlier::traffic::LAPSE;
 use crate::plan::ejection::{Candidates, EjectedEndpoint};
 use crate::plan::service::is_large;
 use crate::plan::{Family, NodeFacts};
@@ -53,6 +54,8 @@ pub(super) struct State {
     pub(super) rescues: Rescues,
     pub(super) checks: ActiveChecks,
     recent_failures: RecentFailures,
+    /// The Services whose endpoints' answers this node has dropped.
+    unforwarded: RecentFailures,
     /// The Services with an endpoint that has started or stopped failing since they were planned.
     pub(super) outdated: BTreeSet<NamespacedName>,
     /// The families that had endpoints when the kernel was last in sync.
@@ -290,9 +293,18 @@ impl State {
         step
     }
 
+    /// Records that this node drops the answers of these endpoints to clients on other hosts.
+    pub(super) fn record_unforwarded(&mut self, endpoints: &[SocketAddr], now: Instant) {
+        for endpoint in endpoints {
+            for name in self.index.users_of(*endpoint) {
+                self.unforwarded.record(name, now);
+            }
+        }
+    }
+
     /// Returns the Services whose clients fail.
     pub(super) fn client_failures(&mut self, now: Instant) -> ClientFailures {
-        let mut persistent = BTreeSet::new();
+        let mut persistent = self.unforwarded.services(LAPSE, now);
         for endpoint in self.prober.persistently_silent(now) {
             for name in self.index.users_of(endpoint) {
                 let is_ejected = self.programmed.get(name).is_some_and(|ejected| ejected.contains_key(&endpoint));
@@ -301,7 +313,7 @@ impl State {
                 }
             }
         }
-        ClientFailures { recent: self.recent_failures.services(now), persistent }
+        ClientFailures { recent: self.recent_failures.services(RECENT, now), persistent }
     }
 
     /// Marks the Services of `endpoint` as outdated.

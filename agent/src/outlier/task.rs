@@ -155,7 +155,12 @@ impl Detection {
         let wants_answers = ejections.update(|state| state.prober.budget.follows_clients());
         if let Some(traffic) = self.signal.refresh(&families, wants_answers) {
             let step = ejections.update(|state| self.probe(state, traffic));
-            ejections.publish_client_failures(ejections.update(|state| state.client_failures(Instant::now())));
+            let unforwarded = self.signal.unforwarded();
+            let failures = ejections.update(|state| {
+                state.record_unforwarded(&unforwarded, Instant::now());
+                state.client_failures(Instant::now())
+            });
+            ejections.publish_client_failures(failures);
             self.finish_step(&step);
         } else if !self.responses.is_empty() {
             // The signal pauses after a reading, and the responses wait for the end of that.
