@@ -7,6 +7,7 @@ use crate::announce::interfaces::Attachment;
 use crate::announce::ownership::{Observation, Outgoing, Ownership, State, Step};
 use crate::announce::segment::SegmentId;
 use crate::announce::signature::NodeId;
+use crate::announce::standby::WatchId;
 use crate::packet::Mac;
 use crate::plan::Family;
 use std::collections::{BTreeMap, BTreeSet};
@@ -68,6 +69,8 @@ pub struct WatchedHolder {
     pub rank: u32,
     /// Whether it says that it cannot serve the address.
     pub is_unfit: bool,
+    /// Whether it says that its clients get no answer.
+    pub has_failing_clients: bool,
 }
 
 impl Address {
@@ -105,7 +108,15 @@ impl Address {
             mac: claim.map(|claim| claim.mac),
             rank: self.ownership.role().rank(holder.node),
             is_unfit: holder.is_unfit(),
+            has_failing_clients: holder.signature().is_some_and(|theirs| theirs.has_failing_clients),
         })
+    }
+
+    /// Returns the watched holder on the other segments of this address, which is `ip`. Clients may be on any of them.
+    pub fn holder_elsewhere(&self, ip: IpAddr) -> Vec<WatchId> {
+        let Some(holder) = self.watched_holder() else { return Vec::new() };
+        let others = self.segments(ip).filter(|segment| segment.interface != holder.interface);
+        others.map(|segment| WatchId { segment, holder: holder.node }).collect()
     }
 
     fn summary(&self) -> Summary {

@@ -10,7 +10,6 @@ mod publish;
 mod view;
 
 use crate::announce::assignments::Assignments;
-use crate::announce::draining::Draining;
 use crate::announce::errors::ErrorLog;
 use crate::announce::fallback::{Fallback, Need};
 use crate::announce::filter_rules::Inputs;
@@ -26,6 +25,7 @@ use crate::announce::standby::Hosts;
 use crate::announce::unserved::{Faults, failing_conditions};
 use crate::announce::watched::{AddressTest, WatchedAddress};
 use crate::announce::{Context, Options};
+use crate::host::conditions::Reporter;
 use crate::host_monitor::{Echo, EchoSockets};
 use crate::timer::{EPOCH, Timer};
 use crate::view::shared::Subscription;
@@ -60,6 +60,8 @@ pub struct Outputs {
     pub filter: watch::Sender<Option<Arc<Inputs>>>,
     /// The addresses whose paths are tested for this node.
     pub watched: watch::Sender<Vec<WatchedAddress>>,
+    /// The node's conditions.
+    pub conditions: Reporter,
 }
 
 /// The channels from the other tasks that serve the announcer.
@@ -106,7 +108,6 @@ pub struct Announcer {
     /// When the loop last woke from a stall or a suspension.
     resumed_at: Option<Duration>,
     assignments: Assignments,
-    draining: Draining,
     hosts: Hosts,
     /// The addresses that the view assigns to this node.
     assigned: BTreeSet<IpAddr>,
@@ -153,7 +154,6 @@ impl Announcer {
             has_view: false,
             resumed_at: None,
             assignments: Assignments::default(),
-            draining: Draining::default(),
             hosts: Hosts::default(),
             assigned: BTreeSet::new(),
             pending: BTreeMap::new(),
@@ -176,6 +176,9 @@ impl Announcer {
     /// Runs until cancelled. Exported routes stay in the kernel afterwards.
     pub async fn run(mut self, mut options: Options, mut updates: Updates, cancel: &CancellationToken) {
         let mut progress = self.context.progress.clone();
+        let mut host = options.conditions.subscribe();
+        // A condition may have begun to fail before this task ran.
+        host.mark_changed();
         let mut connected = self.context.link.connected();
         let mut confirmation: Option<Confirmation> = None;
         let mut timer = Timer::new();
@@ -183,8 +186,9 @@ impl Announcer {
         loop {
             // Each event below only records its news. These calls act on it.
             self.wake();
-            self.read_conditions(&options.host);
-            self.activate_programmed(&updates.installed);
+            self.responder.set_patience(self.context.shared.patience());
+            self.read_conditions(&host);
+            self.activate_programmed();
             self.apply_changes();
 
             let may_ask = self.needs_confirmation && confirmation.is_none() && *connected.borrow();
@@ -196,7 +200,10 @@ impl Announcer {
                 () = cancel.cancelled() => break,
                 () = self.view.changed() => self.view_changed(&connected),
                 Ok(()) = progress.changed(), if !self.pending.is_empty() => {}
-                Ok(()) = updates.installed.changed(), if !self.pending.is_empty() => {}
+                Ok(()) = updates.installed.changed() => {
+                    let installed = updates.installed.borrow_and_update().clone().unwrap_or_default();
+                    self.responder.set_installed_handoffs(installed.handoffs.clone());
+                }
                 Ok(()) = connected.changed() => self.doubt_view(),
                 Ok(()) = updates.interfaces.changed() => {
                     let interfaces = updates.interfaces.borrow_and_update().clone();
@@ -210,12 +217,16 @@ impl Announcer {
                     };
                     self.check_at = Some(now());
                 }
-                Ok(()) = options.host.changed() => {
+                Ok(()) = host.changed() => {
                     self.conditions_at.get_or_insert(now() + CONDITION_DELAY);
                 }
                 Ok(()) = options.failing_locally.changed() => {
                     self.faults.failing_locally = options.failing_locally.borrow_and_update().clone();
                     self.publish_unserved();
+                }
+                Ok(()) = options.client_failures.changed() => {
+                    let failing = options.client_failures.borrow_and_update().persistent.clone();
+                    self.responder.set_failing_clients(now(), self.assignments.addresses_of(&failing));
                 }
                 Some(test) = updates.tests.recv() => self.path_tested(&test),
                 Some(outcome) = OptionFuture::from(confirmation.as_mut()) => {
@@ -323,6 +334,14 @@ impl Announcer {
         }
         self.needs_confirmation = self.responder.ownerships().any(Ownership::needs_confirmation);
         self.publish_watched();
+        if self.have_handoffs_changed() {
+            self.publish_filter();
+        }
+        self.publish_stability();
+        if self.faults.damped != self.responder.unstable().damped {
+            self.faults.damped = self.responder.unstable().damped.clone();
+            self.publish_unserved();
+        }
         if self.faults.isolated != *self.responder.isolated() {
             reports::log_isolation(&self.faults.isolated, &self.responder);
             self.faults.isolated = self.responder.isolated().clone();
@@ -371,6 +390,7 @@ impl Announcer {
         let now = self.wake();
         self.responder.set_interfaces(now, interfaces);
         self.publish_interfaces();
+        self.publish_links();
         // Without a view, the filter would be planned for no addresses and replace that of an earlier run.
         if self.has_view {
             self.publish_filter();

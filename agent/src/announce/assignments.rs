@@ -57,9 +57,9 @@ impl Assignments {
         self.by_address.is_empty()
     }
 
-    /// Returns whether a Service has an address from a pool.
-    pub fn has_service(&self, name: &NamespacedName) -> bool {
-        self.by_service.contains_key(name)
+    /// Returns the pool addresses of these Services.
+    pub fn addresses_of(&self, services: &BTreeSet<NamespacedName>) -> BTreeSet<IpAddr> {
+        services.iter().filter_map(|name| self.by_service.get(name)).flatten().copied().collect()
     }
 
     /// Returns each address once for each of its Services.

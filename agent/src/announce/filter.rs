@@ -4,8 +4,7 @@
 //! the announcer uses its `fallback`.
 
 use crate::announce::errors::ErrorLog;
-use crate::announce::filter_rules::{self, Inputs};
-use crate::announce::handoff_rules::Handoffs;
+use crate::announce::filter_rules::{self, Inputs, Settings};
 use crate::kernel::KernelError;
 use crate::kernel::catalog::{HANDOFF_CHAINS, POOLS_TABLE};
 use crate::kernel::keeper::{self, ChainKeeper, Inventory, Schedule, Status, TableFamily, TableKeeper};
@@ -58,6 +57,8 @@ struct Rules {
     inventory: Inventory,
     /// One for each of [`filter_rules::FAMILIES`] that the host is not known to lack.
     tables: Vec<TableKeeper>,
+    /// The families that it is known to support.
+    supported: Vec<TableFamily>,
     /// The families whose handoffs are in iptables. `None` at first and after an error, when any may have a chain.
     chains: Option<BTreeMap<Family, ChainKeeper>>,
 }
@@ -65,37 +66,44 @@ struct Rules {
 impl Rules {
     fn new(inventory: Inventory) -> Self {
         let tables = filter_rules::FAMILIES.map(|family| TableKeeper::new(&inventory, family, POOLS_TABLE));
-        Self { inventory, tables: tables.into(), chains: None }
+        Self { inventory, tables: tables.into(), supported: Vec::new(), chains: None }
     }
 
     /// Returns the first error. One failure does not keep the other rules from being written.
     fn sync(&mut self, inputs: &Inputs) -> Result<(), KernelError> {
+        let settings = Settings {
+            // The agent restores this setting when it enables forwarding, so it shows what the administrator chose.
+            is_ipv6_router: sysctl::is_on("ipv6/conf/default/forwarding"),
+            is_loose: sysctl::read("netfilter/nf_conntrack_tcp_loose") != Some(0),
+        };
         let mut result = Ok(());
         for family in filter_rules::FAMILIES {
-            result = result.and(self.sync_table(family, inputs));
+            result = result.and(self.sync_table(family, inputs, settings));
         }
-        result.and(self.sync_chains(inputs))
+        result.and(self.sync_chains(inputs, settings))
     }
 
-    fn sync_table(&mut self, family: TableFamily, inputs: &Inputs) -> Result<(), KernelError> {
+    fn sync_table(&mut self, family: TableFamily, inputs: &Inputs, settings: Settings) -> Result<(), KernelError> {
         let Some(keeper) = self.tables.iter_mut().find(|keeper| keeper.id().family == family) else { return Ok(()) };
-        // The agent restores this setting when it enables forwarding, so it shows what the administrator chose.
-        let is_ipv6_router = sysctl::is_on("ipv6/conf/default/forwarding");
-        let wanted = inputs.table(family, is_ipv6_router);
-        let is_new = wanted.is_some() && keeper.status() != Status::Installed;
-        if is_new && !is_supported(keeper)? {
-            self.tables.retain(|keeper| keeper.id().family != family);
-            return Ok(());
+        let wanted = inputs.table(family, settings);
+        // A takeover waits for its handoff, so the support for that is checked in advance.
+        let needs_support = wanted.is_some() || inputs.may_need(family);
+        if needs_support && !self.supported.contains(&family) {
+            if !is_supported(keeper)? {
+                self.tables.retain(|keeper| keeper.id().family != family);
+                return Ok(());
+            }
+            self.supported.push(family);
         }
         keeper.sync(wanted.as_ref())
     }
 
     /// Runs no program while no chain is needed, except once to remove those of an earlier run.
-    fn sync_chains(&mut self, inputs: &Inputs) -> Result<(), KernelError> {
+    fn sync_chains(&mut self, inputs: &Inputs, settings: Settings) -> Result<(), KernelError> {
         let mut wanted = BTreeMap::new();
         for family in Family::ALL.into_iter().filter(|family| self.lacks((*family).into())) {
-            if let Some(handoffs) = Handoffs::new(&inputs.handoffs, family) {
-                wanted.insert(family, handoffs.iptables_chain());
+            if let Some(chain) = inputs.handoff_rules(family, settings).and_then(|rules| rules.iptables_chain()) {
+                wanted.insert(family, chain);
             }
         }
         if self.chains.is_none() {
@@ -141,7 +149,7 @@ fn is_supported(keeper: &TableKeeper) -> Result<bool, KernelError> {
             tracing::info!(%error, "nftables is unavailable, so LoadBalancer addresses need strict ARP settings");
         }
         TableFamily::Ip | TableFamily::Ip6 => {
-            tracing::info!(%error, "nftables cannot copy packets, so iptables hands off draining connections");
+            tracing::info!(%error, "nftables cannot copy packets, so iptables hands off connections when an address moves");
         }
         TableFamily::Inet | TableFamily::Bridge => {
             tracing::warn!(%error, "nftables is unavailable, so other ports of LoadBalancer addresses are not refused");

@@ -6,7 +6,7 @@
 //! `inet` family cannot copy packets.
 
 use crate::announce::assignments::Ports;
-use crate::announce::handoff_rules::Handoffs;
+use crate::announce::handoff_rules::{Handoff, HandoffRules};
 use crate::kernel::keeper::{Set, Table, TableChain, TableFamily, TableId};
 use crate::plan::Family;
 use std::collections::BTreeMap;
@@ -40,30 +40,39 @@ pub struct Inputs {
     pub has_local_routes: bool,
     /// The first IPv4 address of each interface, by index.
     pub primary_addresses: BTreeMap<u32, Ipv4Addr>,
-    /// The former owner of each address that may still have connections to it.
-    pub handoffs: BTreeMap<IpAddr, NextHop>,
+    /// The handoffs of the addresses that have moved to or from this node.
+    pub handoffs: BTreeMap<IpAddr, Vec<Handoff>>,
 }
 
-/// Another node on the segment of an address.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NextHop {
-    /// The node's own address on that segment, in the same family.
-    pub address: IpAddr,
-    /// The name of this node's interface to that segment.
-    pub interface: String,
+/// The host's settings that the tables depend on.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Settings {
+    /// Whether the host would send ICMPv6 redirects without Fairlead.
+    pub is_ipv6_router: bool,
+    /// Whether conntrack picks up connections midstream.
+    pub is_loose: bool,
 }
 
 impl Inputs {
-    /// Returns the table of a family, or `None` if it is not needed. `is_ipv6_router` says whether the host would send
-    /// ICMPv6 redirects without Fairlead.
-    pub fn table(&self, family: TableFamily, is_ipv6_router: bool) -> Option<Table> {
+    /// Returns the table of a family, or `None` if it is not needed.
+    pub fn table(&self, family: TableFamily, settings: Settings) -> Option<Table> {
         match family {
-            TableFamily::Inet => self.inet_table(is_ipv6_router),
+            TableFamily::Inet => self.inet_table(settings.is_ipv6_router),
             TableFamily::Arp => self.arp_table(),
-            TableFamily::Ip => Some(Handoffs::new(&self.handoffs, Family::V4)?.nftables_table()),
-            TableFamily::Ip6 => Some(Handoffs::new(&self.handoffs, Family::V6)?.nftables_table()),
+            TableFamily::Ip => Some(self.handoff_rules(Family::V4, settings)?.nftables_table()),
+            TableFamily::Ip6 => Some(self.handoff_rules(Family::V6, settings)?.nftables_table()),
             TableFamily::Bridge => None,
         }
+    }
+
+    /// Returns the handoffs of a family, if it has any.
+    pub fn handoff_rules(&self, family: Family, settings: Settings) -> Option<HandoffRules> {
+        HandoffRules::new(&self.handoffs, family, settings.is_loose)
+    }
+
+    /// Returns whether a move of an address would call for the table of this family.
+    pub fn may_need(&self, family: TableFamily) -> bool {
+        self.addresses.keys().any(|ip| TableFamily::from(Family::from_ip(*ip)) == family)
     }
 
     fn addresses_of(&self, family: Family) -> impl Iterator<Item = &IpAddr> {
@@ -74,12 +83,9 @@ impl Inputs {
         if !self.translates || self.addresses.is_empty() {
             return None;
         }
-        let handoffs = |family| self.addresses_of(family).filter(|ip| self.handoffs.contains_key(ip));
         let sets = vec![
             Set::new("addresses4", "type ipv4_addr;", self.addresses_of(Family::V4)),
             Set::new("addresses6", "type ipv6_addr;", self.addresses_of(Family::V6)),
-            Set::new("handoffs4", "type ipv4_addr;", handoffs(Family::V4)),
-            Set::new("handoffs6", "type ipv6_addr;", handoffs(Family::V6)),
             Set::new("served4", "type ipv4_addr . inet_proto . inet_service;", self.frontends(Family::V4)),
             Set::new("served6", "type ipv6_addr . inet_proto . inet_service;", self.frontends(Family::V6)),
         ];
@@ -154,9 +160,9 @@ fn inet_chains(has_ipv6: bool, is_ipv6_router: bool) -> Vec<TableChain> {
 
     let mut output = rules(&[
         ESTABLISHED,
-        // The copies for a former owner pass this hook, untracked.
-        "ct state untracked ip daddr @handoffs4 accept",
-        "ct state untracked ip6 daddr @handoffs6 accept",
+        // The copies for a former holder pass this hook, untracked.
+        "ct state untracked ip daddr @addresses4 accept",
+        "ct state untracked ip6 daddr @addresses6 accept",
         REFUSE_IPV4,
         REFUSE_IPV6,
     ]);
@@ -187,7 +193,7 @@ mod tests {
 
     #[test]
     fn tables_exist_only_when_needed() {
-        let planned = |inputs: Inputs| FAMILIES.map(|family| inputs.table(family, false).is_some());
+        let planned = |inputs: Inputs| FAMILIES.map(|family| inputs.table(family, Settings::default()).is_some());
         let ipvs = |inputs| Inputs { translates: false, has_local_routes: true, ..inputs };
         assert_eq!(planned(inputs(&[])), [false, false, false, false]);
         assert_eq!(planned(inputs(&[("192.0.2.200", 80)])), [true, false, false, false]);
@@ -197,8 +203,7 @@ mod tests {
 
     #[test]
     fn update_touches_only_changed_elements() {
-        let table =
-            |port| inputs(&[("192.0.2.200", 80), ("192.0.2.201", port)]).table(TableFamily::Inet, false).unwrap();
+        let table = |port| inputs(&[("192.0.2.200", 80), ("192.0.2.201", port)]).inet_table(false).unwrap();
         assert_eq!(table(80).script(INET, Some(&table(80))), "");
         assert_eq!(
             table(443).script(INET, Some(&table(80))),
@@ -209,9 +214,7 @@ mod tests {
 
     #[test]
     fn router_keeps_sending_redirects() {
-        let script = |is_router| {
-            inputs(&[("2001:db8::200", 80)]).table(TableFamily::Inet, is_router).unwrap().script(INET, None)
-        };
+        let script = |is_router| inputs(&[("2001:db8::200", 80)]).inet_table(is_router).unwrap().script(INET, None);
         assert!(script(false).contains("nd-redirect") && !script(true).contains("nd-redirect"));
     }
 }

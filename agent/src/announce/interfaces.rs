@@ -196,6 +196,18 @@ impl Interfaces {
         Some(*index)
     }
 
+    /// Returns the name and subnet of the interface that `ip` belongs on, if it has no carrier.
+    pub fn without_carrier(&self, ip: IpAddr) -> Option<(&str, IpNet)> {
+        let link = self.external.get(&self.best_in_subnet(ip)?).filter(|link| !link.has_carrier)?;
+        let subnet = link.subnets().find(|net| net.contains(&ip))?;
+        Some((&link.name, subnet))
+    }
+
+    /// Returns whether an interface that has a subnet lacks a carrier.
+    pub fn has_lost_carrier(&self) -> bool {
+        self.external.values().any(|link| !link.has_carrier && link.subnets().next().is_some())
+    }
+
     /// Returns those of the chosen interfaces that have a carrier.
     fn attachments(&self, is_chosen: impl Fn(u32, &Link) -> bool) -> Vec<Attachment> {
         let mut attachments = Vec::new();

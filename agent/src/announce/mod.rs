@@ -5,7 +5,8 @@
 //! for a routing daemon to advertise (`routes`). Every node refuses the address's other ports (`filter_rules`).
 //!
 //! `announcer` does the IO around the pure `responder`. That has one `ownership` per address, which `takeover` advises
-//! from what `standby` and `segment` observe.
+//! from what `standby` and `segment` observe. After a move, `handoff_rules` keep the connections of the nodes in the
+//! address's `history`.
 //!
 //! Invariants: a node attracts traffic only after its rules are programmed and it has probed the address. It needs no
 //! server to keep an address or to take one over.
@@ -13,12 +14,13 @@
 mod addresses;
 mod announcer;
 mod assignments;
-mod draining;
+mod conditions;
 mod errors;
 mod fallback;
 mod filter;
 mod filter_rules;
 mod handoff_rules;
+mod history;
 pub(crate) mod interfaces;
 mod links;
 mod ownership;
@@ -36,15 +38,17 @@ mod takeover;
 mod unserved;
 pub(crate) mod watched;
 
+use crate::host::conditions::Reporter;
 use crate::kernel::KernelError;
 use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::{EventLoop, in_namespace};
+use crate::outlier::ClientFailures;
 use crate::reconcile::status::Progress;
 use crate::server_link::ServerLink;
 use crate::view::shared::SharedView;
 use announcer::{Announcer, Outputs, Updates};
 use fairlead_proto::tasks::Tasks;
-use fairlead_proto::v1::{FailoverSupport, HostReport};
+use fairlead_proto::v1::FailoverSupport;
 use fairlead_proto::view::NamespacedName;
 use interfaces::Interfaces;
 use std::collections::BTreeSet;
@@ -83,7 +87,9 @@ const TEST_QUEUE_CAPACITY: usize = 256;
 /// The announcer's inputs besides the released [`Context`].
 pub(crate) struct Options {
     /// The node's conditions.
-    pub(crate) host: watch::Receiver<HostReport>,
+    pub(crate) conditions: Reporter,
+    /// The Services whose clients fail on this node.
+    pub(crate) client_failures: watch::Receiver<ClientFailures>,
     /// The Services whose endpoints on this node are all failing.
     pub(crate) failing_locally: watch::Receiver<BTreeSet<NamespacedName>>,
     /// The rate of announcements and probes on each interface, in each family.
@@ -96,11 +102,10 @@ pub(crate) struct Options {
 ///
 /// Blocks briefly, because a first report without interfaces would move this node's addresses away.
 pub fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) -> watch::Receiver<FailoverSupport> {
-    let host = watch::Sender::default().subscribe();
-    let failing_locally = watch::Sender::default().subscribe();
     let options = Options {
-        host,
-        failing_locally,
+        conditions: Reporter::default(),
+        client_failures: watch::Sender::default().subscribe(),
+        failing_locally: watch::Sender::default().subscribe(),
         packets_per_second: DEFAULT_PACKETS_PER_SECOND,
         inventory: Inventory::default(),
     };
@@ -132,7 +137,8 @@ pub(crate) fn start_with(
     let (tests, test_queue) = mpsc::channel(TEST_QUEUE_CAPACITY);
     let interfaces = watch::Sender::new(interfaces);
     let channels = AddressChannels { interfaces: interfaces.subscribe(), watched: watched.subscribe(), tests };
-    let outputs = Outputs { support, filter: watch::Sender::default(), watched };
+    let outputs =
+        Outputs { support, filter: watch::Sender::default(), watched, conditions: options.conditions.clone() };
     let cancel = cancel.clone();
     // A thread of its own stays in the namespace, and answers while the agent's other tasks are busy.
     let task = async move || run(context, options, outputs, &interfaces, test_queue, &cancel).await;

@@ -23,7 +23,7 @@ use crate::announce::signature::{Fitness, Signature, Term};
 use crate::announce::takeover::Holder;
 use crate::packet::Mac;
 use crate::plan::Family;
-use back_off::{BackOff, Distrust};
+use back_off::{BackOff, Damping, Distrust};
 use states::{Phase, Standby};
 use std::time::Duration;
 
@@ -70,6 +70,8 @@ pub struct Ownership {
     back_off: BackOff,
     /// The same for a node that keeps taking the address because its own path tests fail.
     distrust: Distrust,
+    /// Slows down an address that keeps moving, between whichever nodes.
+    damping: Damping,
 }
 
 impl Ownership {
@@ -88,6 +90,7 @@ impl Ownership {
             defend_after: now,
             back_off: BackOff::new(now),
             distrust: Distrust::default(),
+            damping: Damping::default(),
         };
         if ownership.role.is_owner() {
             ownership.start_as_owner(now, freshness);
@@ -119,7 +122,12 @@ impl Ownership {
             Phase::HandingOver(_) => Fitness::HandingOver,
             _ => return None,
         };
-        Some(Signature { node: self.role.own, term: self.term, fitness })
+        Some(Signature { node: self.role.own, term: self.term, fitness, has_failing_clients: false })
+    }
+
+    /// Returns the recent moves of the address.
+    pub fn damping(&self) -> &Damping {
+        &self.damping
     }
 
     /// Returns whether a server should confirm the view.

@@ -78,7 +78,7 @@ mod tests {
             let expected = Message { sender: OWN, claimed: Some(ip), query: None, is_answer: false, signature: None };
             prop_assert_eq!(parse(&frame), Some(expected));
             let (node, term) = (signature::NodeId::new("n1"), signature::Term { generation, takeovers });
-            let signature = Signature { node, term, fitness: signature::Fitness::Unfit };
+            let signature = Signature { node, term, fitness: signature::Fitness::Unfit, has_failing_clients: false };
             prop_assert_eq!(parse(&signed(frame, signature)), Some(Message { signature: Some(signature), ..expected }));
         }
     }

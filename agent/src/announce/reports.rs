@@ -79,7 +79,7 @@ pub fn register_metrics() {
     for kind in ["reply", "announcement", "probe"] {
         metrics::counter!("fairlead_agent_address_packets_total", "type" => kind).increment(0);
     }
-    let causes = [Cause::HostSilent, Cause::Unanswered, Cause::HolderUnfit, Cause::PathFailed];
+    let causes = [Cause::HostSilent, Cause::Unanswered, Cause::HolderUnfit, Cause::PathFailed, Cause::LinkSilent];
     for reason in causes.into_iter().filter_map(Cause::takeover_label) {
         metrics::counter!("fairlead_agent_address_takeovers_total", "reason" => reason).increment(0);
     }

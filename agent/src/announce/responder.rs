@@ -2,8 +2,9 @@
 //! role. Pure.
 //!
 //! This file takes the inputs from the view, the host and the path probes. `receive` takes packets, `poll` takes the
-//! time, and `queries` has what the announcer reads back.
+//! time, `handoff` keeps the connections of former holders, and `queries` has what the announcer reads back.
 
+mod handoff;
 mod poll;
 mod queries;
 mod receive;
@@ -15,11 +16,12 @@ use crate::announce::pacer::Pacers;
 use crate::announce::role::{Freshness, Role};
 use crate::announce::segment::SegmentId;
 use crate::announce::signature::NodeId;
-use crate::announce::standby::{Hosts, Standby};
+use crate::announce::standby::{Hosts, Silent, Standby};
 use crate::packet::Mac;
 use crate::plan::Family;
 use fairlead_proto::mutant::{FailoverMutant, is_failover_on};
 use fairlead_proto::v1::AddressAssignment;
+use handoff::Handoffs;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -35,6 +37,16 @@ pub struct StandIn {
     pub interfaces: BTreeMap<u32, Mac>,
 }
 
+/// Those of this node's addresses that have moved often.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Unstable {
+    pub addresses: BTreeSet<IpAddr>,
+    /// Those of them that have to stay here for now.
+    pub damped: BTreeSet<IpAddr>,
+    /// When an address leaves either set next.
+    expires_at: Option<Duration>,
+}
+
 /// The Layer2 addresses of one node.
 pub struct Responder {
     node_name: String,
@@ -43,6 +55,12 @@ pub struct Responder {
     /// Probes the holders and the other neighbors, for all addresses together.
     standby: Standby,
     pacers: Pacers,
+    handoffs: Handoffs,
+    /// What the probes in the background had found at the last poll.
+    silent: Silent,
+    unstable: Unstable,
+    /// The addresses at which clients keep getting no answer through this node.
+    failing_clients: BTreeSet<IpAddr>,
     /// The addresses that this node knows it cannot serve.
     unserved: BTreeSet<IpAddr>,
     /// The segments on which no neighbor responded at the last poll.
@@ -67,6 +85,10 @@ impl Responder {
             addresses: Addresses::default(),
             standby: Standby::default(),
             pacers: Pacers::new(packets_per_second),
+            handoffs: Handoffs::default(),
+            silent: Silent::default(),
+            unstable: Unstable::default(),
+            failing_clients: BTreeSet::new(),
             unserved: BTreeSet::new(),
             isolated: BTreeSet::new(),
             stand_in: StandIn::default(),
@@ -79,6 +101,11 @@ impl Responder {
 
     /// Follows the assignment of `ip`, or its end.
     pub fn assign(&mut self, now: Duration, ip: IpAddr, assignment: Option<&AddressAssignment>, freshness: Freshness) {
+        self.follow_role(now, ip, assignment, freshness);
+        self.follow_history(ip, assignment);
+    }
+
+    fn follow_role(&mut self, now: Duration, ip: IpAddr, assignment: Option<&AddressAssignment>, freshness: Freshness) {
         let role = assignment.and_then(|assignment| Role::new(&self.node_name, assignment));
         let is_owner = role.as_ref().is_some_and(Role::is_owner);
         if self.never_yields(ip) && !is_owner {
@@ -131,6 +158,19 @@ impl Responder {
     /// Sets the addresses that this node cannot serve.
     pub fn set_unserved(&mut self, addresses: BTreeSet<IpAddr>) {
         self.unserved = addresses;
+    }
+
+    /// Sets the addresses at which clients keep getting no answer through this node.
+    pub fn set_failing_clients(&mut self, now: Duration, addresses: BTreeSet<IpAddr>) {
+        for ip in addresses.difference(&self.failing_clients) {
+            self.addresses.modify(*ip, |address| address.ownership.clients_failed(now));
+        }
+        self.failing_clients = addresses;
+    }
+
+    /// Sets how much longer than by default every host may be silent.
+    pub fn set_patience(&mut self, patience: Duration) {
+        self.standby.set_patience(patience);
     }
 
     /// Sets the addresses that this node answers for without owning them.

@@ -145,7 +145,7 @@ impl Neighbor {
 /// What a segment has to probe.
 #[derive(Default)]
 pub struct Targets {
-    /// The hosts of the holders to watch, each with the usual interval between its probes.
+    /// The hosts of the present and former holders to watch, each with the usual interval between its probes.
     pub holders: BTreeMap<IpAddr, Duration>,
     /// Whether a witness is probed even if no holder is overdue.
     pub checks_link: bool,
@@ -177,6 +177,8 @@ pub struct Segment {
     quiet_since: Duration,
     /// When a neighbor last responded after none had.
     reconnected_at: Option<Duration>,
+    /// How much longer than by default every neighbor may be silent.
+    patience: Duration,
 }
 
 /// Inputs.
@@ -193,7 +195,12 @@ impl Segment {
             quiet_rounds: 0,
             quiet_since: Duration::ZERO,
             reconnected_at: None,
+            patience: Duration::ZERO,
         }
+    }
+
+    pub fn set_patience(&mut self, patience: Duration) {
+        self.patience = patience;
     }
 
     /// Sets the gateway and the other hosts of the cluster, the preferred ones first.
@@ -381,6 +388,15 @@ impl Segment {
         is_witnessed.then_some(holder.silence(now))
     }
 
+    /// Like [`Self::silence`], but needs no witness where there may be none.
+    pub fn absence(&self, address: IpAddr, now: Duration) -> Option<Duration> {
+        if self.gateway.is_some() {
+            return self.silence(address, now);
+        }
+        let holder = self.neighbors.get(&address)?;
+        holder.is_silent().then(|| holder.silence(now))
+    }
+
     /// Returns whether some neighbor has just responded.
     pub fn is_connected(&self, now: Duration) -> bool {
         !self.is_cut_off() && self.heard_at.is_some_and(|at| now < at + CONNECTED_FOR)
@@ -399,13 +415,13 @@ impl Segment {
     pub fn is_isolated(&self, now: Duration) -> bool {
         // Clients do not count, because they may simply have left.
         let has_witness = self.gateway.is_some() || !self.peers.is_empty();
-        has_witness && self.quiet_rounds >= MIN_PROBES && now >= self.quiet_since + LOST_AFTER
+        has_witness && self.quiet_rounds >= MIN_PROBES && now >= self.quiet_since + LOST_AFTER + self.patience
     }
 
     /// Returns whether the gateway does not respond.
     pub fn has_lost_gateway(&self, now: Duration) -> bool {
         let Some(gateway) = self.probed_gateway() else { return false };
-        gateway.is_silent() && gateway.silence(now) >= LOST_AFTER
+        gateway.is_silent() && gateway.silence(now) >= LOST_AFTER + self.patience
     }
 
     /// Returns whether the gateway responds, and has not just returned.

@@ -9,6 +9,8 @@ use crate::packet::reader::Reader;
 
 /// Tells a signature from the padding of a foreign machine's frame.
 const MAGIC: [u8; 3] = *b"FL1";
+/// Stands in the place of [`Fitness::Fit`] if the holder's clients fail. Earlier releases read it as that.
+const FIT_WITH_FAILING_CLIENTS: u8 = 4;
 
 // The parameters of the 32-bit FNV hash.
 const FNV_OFFSET_BASIS: u32 = 0x811c_9dc5;
@@ -87,6 +89,9 @@ pub struct Signature {
     pub node: NodeId,
     pub term: Term,
     pub fitness: Fitness,
+    /// Whether clients keep getting no answer through this node, although it is fit. That asks its successors for a
+    /// test, and is by itself no reason to take over: the endpoints may be overloaded.
+    pub has_failing_clients: bool,
 }
 
 impl Signature {
@@ -94,7 +99,11 @@ impl Signature {
     pub fn encode(self) -> Vec<u8> {
         let mut bytes = Vec::with_capacity(EXTENSION_BYTES);
         bytes.extend(MAGIC);
-        bytes.push(self.fitness.encode());
+        if self.fitness == Fitness::Fit && self.has_failing_clients {
+            bytes.push(FIT_WITH_FAILING_CLIENTS);
+        } else {
+            bytes.push(self.fitness.encode());
+        }
         bytes.extend(self.node.0.to_be_bytes());
         bytes.extend(self.term.generation.to_be_bytes());
         bytes.extend(self.term.takeovers.to_be_bytes());
@@ -107,11 +116,13 @@ impl Signature {
         if reader.array()? != MAGIC {
             return None;
         }
-        let fitness = Fitness::decode(reader.u8()?);
+        let state = reader.u8()?;
+        let fitness = Fitness::decode(state);
+        let has_failing_clients = state == FIT_WITH_FAILING_CLIENTS;
         let node = NodeId(reader.u32()?);
         let generation = reader.u64()?;
         let takeovers = reader.u16()?;
-        Some(Self { node, term: Term { generation, takeovers }, fitness })
+        Some(Self { node, term: Term { generation, takeovers }, fitness, has_failing_clients })
     }
 }
 
@@ -123,12 +134,24 @@ mod tests {
     fn encoding_is_that_of_released_versions() {
         let all = [Fitness::Fit, Fitness::NoGateway, Fitness::Unfit, Fitness::HandingOver];
         for (value, fitness) in (0..).zip(all) {
-            let signature = Signature { node: NodeId::new("a"), term: Term { generation: 7, takeovers: 2 }, fitness };
+            let signature = Signature {
+                node: NodeId::new("a"),
+                term: Term { generation: 7, takeovers: 2 },
+                fitness,
+                has_failing_clients: false,
+            };
             let bytes: [u8; EXTENSION_BYTES] =
                 [b'F', b'L', b'1', value, 0xe4, 0x0c, 0x29, 0x2c, 0, 0, 0, 0, 0, 0, 0, 7, 0, 2];
             assert_eq!(signature.encode(), bytes);
             assert_eq!(Signature::decode(&bytes), Some(signature));
             assert_eq!(Signature::decode(&bytes[..EXTENSION_BYTES - 1]), None);
         }
+    }
+
+    #[test]
+    fn failing_clients_leave_a_holder_fit() {
+        let signature = Signature::decode(b"FL1\x04node\0\0\0\0\0\0\0\x07\0\0").unwrap();
+        assert_eq!((signature.fitness, signature.has_failing_clients), (Fitness::Fit, true));
+        assert_eq!(signature.encode()[3], 4);
     }
 }

@@ -1,31 +1,35 @@
 //! Watches the holders of the addresses that this node would take over, and the links of those that it holds. Pure.
 //!
 //! A holder is watched in two ways. *Probes* go to its host's own address, and show that its kernel runs. Less frequent
-//! *checks* ask for one of the addresses that it holds, and show that its agent answers.
+//! *checks* ask for one of the addresses that it holds, and show that its agent answers. Former holders, and a
+//! holder's other networks, only get slow probes in the *background*.
 //!
 //! Invariant: the work follows the number of holders and not of addresses, and its rate has a fixed limit.
+
+mod watch;
 
 use crate::announce::addresses::WatchedHolder;
 use crate::announce::interfaces::Interfaces;
 use crate::announce::segment::{Probe, Segment, SegmentId, Targets};
 use crate::announce::signature::NodeId;
 use crate::announce::takeover::Evidence;
-use crate::failover_timers::neighbors::WATCH_INTERVAL;
+use crate::failover_timers::neighbors::{LOST_AFTER, WATCH_INTERVAL};
 use crate::packet::Mac;
 use crate::plan::Family;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::ops::Bound::{Excluded, Unbounded};
 use std::time::Duration;
+use watch::Watch;
 
 /// Number of holders that a first successor can watch at full rate. Beyond that, all intervals grow.
 const FULL_RATE_HOLDERS: f64 = 6.0;
-/// A holder is asked for one of its addresses once in this many probes of its host.
-const PROBES_PER_CHECK: u32 = 5;
-/// The first successor broadcasts one in this many checks, because new clients depend on the holder hearing broadcasts.
-const CHECKS_PER_BROADCAST: u32 = 4;
-/// A holder counts as not answering after this many checks.
-const MIN_CHECKS: u32 = 2;
+/// Interval between the probes of a host that no takeover of a dead holder depends on.
+const BACKGROUND_INTERVAL: Duration = Duration::from_secs(1);
+/// The interval is at least this much per host, which limits these probes to 5 per second.
+const BACKGROUND_INTERVAL_PER_HOST: Duration = Duration::from_millis(200);
+/// A former holder counts as dead after this much silence, and its connections are reset. That outlasts the pause of a
+/// virtual machine for a snapshot or a migration.
+const DEAD_AFTER: Duration = Duration::from_secs(5);
 
 /// The addresses of the cluster's other hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -49,119 +53,11 @@ impl Node {
     }
 }
 
-/// Identifies a [`Watch`].
+/// One holder on one segment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct WatchId {
     pub segment: SegmentId,
     pub holder: NodeId,
-}
-
-/// One holder on one segment.
-#[derive(Debug, Default)]
-pub struct Watch {
-    /// The addresses that it holds, each with this node's rank.
-    pub addresses: BTreeMap<IpAddr, u32>,
-    /// Its Ethernet address, once it has been heard.
-    pub mac: Option<Mac>,
-    /// Its own address on the segment.
-    host: Option<IpAddr>,
-    /// The usual interval between the probes of its host.
-    interval: Duration,
-    /// Whether it says that it cannot serve one of the addresses.
-    is_unfit: bool,
-    last_check: Option<LastCheck>,
-    /// The number of checks so far.
-    checks: u32,
-    /// The number of checks since its last answer.
-    unanswered: u32,
-    /// When the first of them was sent.
-    unanswered_since: Duration,
-    /// Whether the last evidence called for attention.
-    was_suspect: bool,
-}
-
-/// The address that a holder was last asked for.
-#[derive(Clone, Copy, Debug)]
-struct LastCheck {
-    address: IpAddr,
-    sent_at: Duration,
-}
-
-impl Watch {
-    /// Returns how many times less often than a first successor this node probes the holder. Later ranks wait longer
-    /// before they act, so they can afford to notice later.
-    fn slowness(&self) -> u32 {
-        let best_rank = self.addresses.values().min();
-        best_rank.map_or(1, |rank| rank + 1)
-    }
-
-    /// Returns the check that is due, if any, and counts it as sent.
-    fn check(&mut self, now: Duration, interface: u32) -> Option<Check> {
-        if let Some(last) = self.last_check {
-            // Ticks come a little early, which must not postpone the check to the next one.
-            let is_due = now + WATCH_INTERVAL / 2 >= last.sent_at + self.interval * PROBES_PER_CHECK;
-            if !is_due {
-                return None;
-            }
-        }
-        let check = Check { interface, address: self.next_address()?, destination: self.destination() };
-        if self.unanswered == 0 {
-            self.unanswered_since = now;
-        }
-        self.last_check = Some(LastCheck { address: check.address, sent_at: now });
-        self.unanswered = self.unanswered.saturating_add(1);
-        self.checks = self.checks.wrapping_add(1);
-        Some(check)
-    }
-
-    /// Returns the address to ask for. They take turns, but one that is unanswered is asked for again.
-    fn next_address(&self) -> Option<IpAddr> {
-        if let Some(LastCheck { address: last, .. }) = self.last_check {
-            if self.unanswered > 0 && self.addresses.contains_key(&last) {
-                return Some(last);
-            }
-            if let Some((following, _)) = self.addresses.range((Excluded(last), Unbounded)).next() {
-                return Some(*following);
-            }
-        }
-        self.addresses.keys().next().copied()
-    }
-
-    /// Returns the holder's Ethernet address if the next check goes only there. A broadcast also finds a node that has
-    /// taken over unnoticed.
-    fn destination(&self) -> Option<Mac> {
-        let is_first_successor = self.addresses.values().any(|rank| *rank == 0);
-        let is_turn_of_broadcast = is_first_successor && self.checks.is_multiple_of(CHECKS_PER_BROADCAST);
-        if self.unanswered > 0 || is_turn_of_broadcast { None } else { self.mac }
-    }
-
-    /// Returns the evidence about the holder if its addresses have to weigh it.
-    fn review(&mut self, segment: &Segment, now: Duration) -> Option<Evidence> {
-        // Checks that go unanswered while nobody responds say nothing about the holder. One still counts, so that the
-        // next is a broadcast for the same address.
-        if !segment.is_connected(now) && self.host.is_some() {
-            self.unanswered = self.unanswered.min(1);
-            self.unanswered_since = now;
-        }
-        let evidence = self.evidence(segment, now);
-        let is_suspect = evidence.host_silence.is_some() || !evidence.unanswered.is_zero() || self.is_unfit;
-        // The end of a suspicion is news too, because it calls off a takeover.
-        let is_news = is_suspect || self.was_suspect;
-        self.was_suspect = is_suspect;
-        is_news.then_some(evidence)
-    }
-
-    fn evidence(&self, segment: &Segment, now: Duration) -> Evidence {
-        let has_missed_checks = self.unanswered >= MIN_CHECKS;
-        Evidence {
-            has_host: self.host.is_some(),
-            host_heard_at: self.host.and_then(|host| segment.heard_at(host)),
-            host_silence: self.host.and_then(|host| segment.silence(host, now)),
-            unanswered: if has_missed_checks { now.saturating_sub(self.unanswered_since) } else { Duration::ZERO },
-            is_connected: segment.is_connected(now),
-            reaches_gateway: segment.reaches_gateway(now),
-        }
-    }
 }
 
 /// What there is to probe.
@@ -171,6 +67,17 @@ pub struct Work {
     pub held: BTreeSet<SegmentId>,
     /// The addresses that it would take over.
     pub watched: BTreeMap<IpAddr, WatchedHolder>,
+    /// The hosts to probe in the background.
+    pub background: BTreeSet<WatchId>,
+}
+
+/// The hosts that do not respond to the probes in the background.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct Silent {
+    /// Those that used to respond, and have stopped for long enough to lose their addresses.
+    pub lost: BTreeSet<WatchId>,
+    /// Those that have been silent for long enough to lose their connections.
+    pub dead: BTreeSet<WatchId>,
 }
 
 /// What to do after a tick.
@@ -205,6 +112,10 @@ pub struct Standby {
     /// The segments on which this node answers, or is about to.
     held: BTreeSet<SegmentId>,
     watches: BTreeMap<WatchId, Watch>,
+    /// The hosts to probe in the background, each with its address.
+    background: BTreeMap<WatchId, IpAddr>,
+    /// How much longer than by default every neighbor may be silent.
+    patience: Duration,
     due: Option<Duration>,
 }
 
@@ -212,6 +123,15 @@ impl Standby {
     /// Sets the other hosts. [`Self::follow_interfaces`] and [`Self::set_work`] apply them.
     pub fn set_hosts(&mut self, hosts: Hosts) {
         self.hosts = hosts;
+    }
+
+    pub fn set_patience(&mut self, patience: Duration) {
+        self.patience = patience;
+    }
+
+    /// Returns a node's own address on a segment.
+    pub fn host_address(&self, id: WatchId, interfaces: &Interfaces) -> Option<IpAddr> {
+        self.hosts.nodes.get(&id.holder)?.address_on(id.segment, interfaces)
     }
 
     /// Returns the name of a node.
@@ -232,6 +152,8 @@ impl Standby {
         self.held = work.held;
         self.group_by_holder(work.watched);
         self.plan_probes(interfaces);
+        let background = work.background.into_iter().filter_map(|id| Some((id, self.host_address(id, interfaces)?)));
+        self.background = background.collect();
         self.update_segments(now, interfaces);
         self.due = if self.segments.is_empty() {
             None
@@ -271,7 +193,7 @@ impl Standby {
     /// Keeps a segment for every holder that is watched and every address that is held.
     fn update_segments(&mut self, now: Duration, interfaces: &Interfaces) {
         let mut used = self.held.clone();
-        used.extend(self.watches.keys().map(|id| id.segment));
+        used.extend(self.watches.keys().chain(self.background.keys()).map(|id| id.segment));
         // An isolated segment is probed until it recovers, so that no address returns to it.
         self.segments.retain(|id, segment| used.contains(id) || segment.is_isolated(now));
         for id in used {
@@ -301,6 +223,11 @@ impl Standby {
         self.segments.get_mut(&id)
     }
 
+    /// Returns whether this node answers on any segment, or is about to.
+    pub fn holds_any(&self) -> bool {
+        !self.held.is_empty()
+    }
+
     pub fn watches(&self) -> &BTreeMap<WatchId, Watch> {
         &self.watches
     }
@@ -308,12 +235,25 @@ impl Standby {
     /// Records that a node has answered for `ip`, and returns its watch.
     pub fn answered(&mut self, segment: SegmentId, holder: NodeId, ip: IpAddr, mac: Mac) -> Option<&Watch> {
         let watch = self.watches.get_mut(&WatchId { segment, holder })?;
-        watch.mac = Some(mac);
-        // A holder may answer for some of its addresses and not for the one in question.
-        if watch.last_check.is_some_and(|check| check.address == ip) {
-            watch.unanswered = 0;
-        }
+        watch.answered(ip, mac);
         Some(watch)
+    }
+
+    /// Returns what the probes in the background have found.
+    pub fn silent(&self, now: Duration) -> Silent {
+        let mut silent = Silent::default();
+        for (id, host) in &self.background {
+            let Some(segment) = self.segments.get(&id.segment) else { continue };
+            // A host that never responded may be on another network with the same subnet.
+            let has_responded = segment.heard_at(*host).is_some();
+            if has_responded && segment.silence(*host, now) >= Some(LOST_AFTER + self.patience) {
+                silent.lost.insert(*id);
+            }
+            if segment.absence(*host, now) >= Some(DEAD_AFTER + self.patience) {
+                silent.dead.insert(*id);
+            }
+        }
+        silent
     }
 
     /// Forgets all evidence, because this process did not run.
@@ -322,7 +262,7 @@ impl Standby {
             segment.forget();
         }
         for watch in self.watches.values_mut() {
-            watch.unanswered = 0;
+            watch.forget();
         }
     }
 
@@ -339,7 +279,8 @@ impl Standby {
         }
         self.due = None;
         for (id, segment) in &mut self.segments {
-            let mut targets = targets_on(*id, &self.watches);
+            segment.set_patience(self.patience);
+            let mut targets = targets_on(*id, &self.watches, &self.background);
             // A holder has to notice that it has lost the gateway, or every neighbor.
             targets.checks_link |= self.held.contains(id);
             let round = segment.tick(now, &targets);
@@ -348,7 +289,7 @@ impl Standby {
         }
         for (id, watch) in &mut self.watches {
             let Some(segment) = self.segments.get(&id.segment) else { continue };
-            if let Some(evidence) = watch.review(segment, now) {
+            if let Some(evidence) = watch.review(segment, now, self.patience) {
                 for address in watch.addresses.keys() {
                     tick.suspects.push(Suspect { address: *address, evidence });
                 }
@@ -360,8 +301,19 @@ impl Standby {
 }
 
 /// Returns what the watches need a segment to probe.
-fn targets_on(segment: SegmentId, watches: &BTreeMap<WatchId, Watch>) -> Targets {
+fn targets_on(
+    segment: SegmentId,
+    watches: &BTreeMap<WatchId, Watch>,
+    background: &BTreeMap<WatchId, IpAddr>,
+) -> Targets {
     let mut targets = Targets::default();
+    let count = u32::try_from(background.len()).unwrap_or(u32::MAX);
+    let background_interval = BACKGROUND_INTERVAL.max(BACKGROUND_INTERVAL_PER_HOST * count);
+    for (id, host) in background {
+        if id.segment == segment {
+            targets.holders.insert(*host, background_interval);
+        }
+    }
     for (id, watch) in watches {
         if id.segment != segment {
             continue;

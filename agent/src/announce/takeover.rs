@@ -26,6 +26,8 @@ pub enum Reason {
     HolderUnfit,
     /// Connections through the holder fail.
     PathFailed,
+    /// The holder's host does not respond on one of the address's networks, although it does on another.
+    LinkSilent,
 }
 
 /// A frame in which another host presents the address as its own.
@@ -56,6 +58,8 @@ pub struct Evidence {
     pub is_connected: bool,
     /// Whether the gateway responds to this node.
     pub reaches_gateway: bool,
+    /// How much of a silence the cluster's settings excuse.
+    pub patience: Duration,
 }
 
 /// This node, as the one that would take over.
@@ -158,8 +162,8 @@ impl Holder {
 
         // The evidence covers all of the holder's addresses. Silence from before its last claim of this one is refuted.
         let unclaimed = now.saturating_sub(self.claimed_at);
-        let host_silence = evidence.host_silence.unwrap_or_default().min(unclaimed);
-        let unanswered = evidence.unanswered.min(unclaimed);
+        let host_silence = evidence.host_silence.unwrap_or_default().min(unclaimed).saturating_sub(evidence.patience);
+        let unanswered = evidence.unanswered.min(unclaimed).saturating_sub(evidence.patience);
 
         let has_host_responded = evidence.host_heard_at.is_some_and(|at| at > self.since);
         if self.claim.is_none() && !has_host_responded {
@@ -171,7 +175,7 @@ impl Holder {
 
         // A host's silence means something only if it used to respond.
         let is_host_silent = evidence.host_heard_at.is_some() && host_silence >= HOST_SILENCE + stagger;
-        let is_agent_silent = unanswered >= patience(evidence, candidate) + slow_stagger;
+        let is_agent_silent = unanswered >= unanswered_limit(evidence, candidate) + slow_stagger;
         if is_host_silent || is_agent_silent {
             // The servers may know a node that can serve the address.
             if candidate.fitness == Fitness::Unfit && !candidate.is_owner {
@@ -210,7 +214,7 @@ impl Holder {
 }
 
 /// Returns for how long a holder may leave probes of its addresses unanswered.
-fn patience(evidence: &Evidence, candidate: Candidate) -> Duration {
+fn unanswered_limit(evidence: &Evidence, candidate: Candidate) -> Duration {
     if evidence.has_host && evidence.host_heard_at.is_none() {
         UNHEARD_SILENCE
     } else if candidate.is_owner {

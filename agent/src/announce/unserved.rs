@@ -23,6 +23,8 @@ pub struct Faults {
     pub failing_locally: BTreeSet<NamespacedName>,
     /// The segments on which no neighbor responds.
     pub isolated: BTreeSet<SegmentId>,
+    /// The addresses that have moved so often that this node keeps them for now, unless it is isolated.
+    pub damped: BTreeSet<IpAddr>,
 }
 
 /// What this node cannot serve.
@@ -55,16 +57,22 @@ impl Faults {
         if *self == Self::default() {
             return unserved;
         }
+        let mut served = BTreeSet::new();
         for Assigned { ip, service, assignment } in assignments.iter() {
             let name = service.to_string();
+            let is_failing = self.failing_locally.contains(service) || self.blocks(&name, assignment);
             if self.isolates(ip, assignment, interfaces) {
                 // Successors are not told: isolation ends as soon as a neighbor is heard, and so before any could be.
                 unserved.services.insert(name);
-            } else if self.failing_locally.contains(service) || self.blocks(&name, assignment) {
+            } else if is_failing && !self.damped.contains(&ip) {
                 unserved.services.insert(name);
                 unserved.addresses.insert(ip);
+            } else {
+                served.insert(ip);
             }
         }
+        // Only the servers know whether another node would serve more of the Services that share an address.
+        unserved.addresses.retain(|ip| !served.contains(ip));
         unserved
     }
 

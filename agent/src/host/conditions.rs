@@ -26,14 +26,16 @@ pub const NODE_LOCAL_DNS: &str = "NodeLocalDNSAvailable";
 pub(crate) const SERVICE_PATH: &str = "ServicePathAvailable";
 /// The type of the condition that lists the calls that hang.
 pub(super) const AGENT_RESPONSIVE: &str = "AgentResponsive";
+/// The type of the condition of LoadBalancer addresses that keep moving.
+pub(crate) const ADDRESSES_STABLE: &str = "AddressesStable";
+/// The type of the condition of LoadBalancer addresses whose network no node reaches.
+pub(crate) const ADDRESS_LINKS: &str = "AddressLinksUp";
 
-/// Whether the host has been examined. The DNS, path and pod network conditions do not count: they are known before the first sync.
+/// Whether the host has been examined. Some conditions do not count, because they are known before the first sync.
 #[must_use]
 pub fn is_examined(report: &HostReport) -> bool {
-    report
-        .conditions
-        .iter()
-        .any(|condition| ![NODE_LOCAL_DNS, SERVICE_PATH, pod_network::CONDITION].contains(&&*condition.r#type))
+    let early = [NODE_LOCAL_DNS, SERVICE_PATH, ADDRESSES_STABLE, ADDRESS_LINKS, pod_network::CONDITION];
+    report.conditions.iter().any(|condition| !early.contains(&&*condition.r#type))
 }
 
 /// Publishes conditions. Clones share one report.

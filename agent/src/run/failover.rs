@@ -58,7 +58,8 @@ pub(super) fn start(
         export_table: options.export_table,
     };
     let announce_options = announce::Options {
-        host: conditions.subscribe(),
+        conditions: conditions.clone(),
+        client_failures: failover.ejections.client_failures(),
         failing_locally: failover.ejections.failing_locally(),
         packets_per_second: options.announce_rate,
         inventory: inventory.clone(),

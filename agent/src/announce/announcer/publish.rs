@@ -1,12 +1,11 @@
 //! What the announcer tells other tasks: what this node can serve, what to test, and what to filter.
 
 use super::Announcer;
-use crate::announce::filter_rules::{Inputs, NextHop};
-use crate::announce::segment::SegmentId;
-use crate::announce::signature::NodeId;
+use crate::announce::conditions;
+use crate::announce::filter_rules::Inputs;
+use crate::host::conditions::{ADDRESS_LINKS, ADDRESSES_STABLE};
 use fairlead_proto::model::host::MAX_SERVICES;
-use std::collections::BTreeMap;
-use std::net::IpAddr;
+use fairlead_proto::v1::HostCondition;
 use std::sync::Arc;
 
 impl Announcer {
@@ -44,7 +43,7 @@ impl Announcer {
             // The routes of IPVS mode outlast a change of mode while connections drain.
             has_local_routes: is_ipvs || interfaces.has_ipvs_device,
             primary_addresses: interfaces.primary_addresses(),
-            handoffs: self.handoffs(),
+            handoffs: self.responder.handoffs().clone(),
         };
         self.outputs.filter.send_if_modified(|current| update(current, Some(Arc::new(inputs))));
     }
@@ -52,35 +51,25 @@ impl Announcer {
     /// Returns whether the published filter has other handoffs than it should.
     pub(super) fn have_handoffs_changed(&self) -> bool {
         let published = self.outputs.filter.borrow();
-        published.as_ref().is_some_and(|filter| filter.handoffs != self.handoffs())
+        published.as_ref().is_some_and(|filter| filter.handoffs != *self.responder.handoffs())
     }
 
-    /// Returns where to pass the packets of connections that a former owner still serves.
-    fn handoffs(&self) -> BTreeMap<IpAddr, NextHop> {
-        let mut handoffs = BTreeMap::new();
-        for (ip, former_owner) in self.draining.former_owners() {
-            if let Some(next_hop) = self.next_hop(ip, former_owner) {
-                handoffs.insert(ip, next_hop);
-            }
-        }
-        handoffs
+    /// Tells the operator about addresses that keep moving.
+    pub(super) fn publish_stability(&self) {
+        self.publish_condition(ADDRESSES_STABLE, conditions::stability(&self.responder.unstable().addresses));
     }
 
-    /// Returns the address of a node on an interface of `ip`. The packets keep `ip` as their destination, so they reach
-    /// only a direct neighbor.
-    fn next_hop(&self, ip: IpAddr, node_name: &str) -> Option<NextHop> {
-        let node = self.hosts.nodes.get(&NodeId::new(node_name))?;
-        let assignment = self.assignments.get(ip)?;
-        let interfaces = self.responder.interfaces();
-        for attachment in interfaces.select(ip, &assignment.interfaces) {
-            let segment = SegmentId::new(attachment.index, ip);
-            if let Some(address) = node.address_on(segment, interfaces)
-                && let Some(name) = interfaces.name(attachment.index)
-            {
-                return Some(NextHop { address, interface: name.to_owned() });
-            }
+    /// Tells the operator about addresses whose network no node reaches.
+    pub(super) fn publish_links(&self) {
+        let condition = conditions::links(&self.assignments, self.responder.interfaces(), &self.hosts);
+        self.publish_condition(ADDRESS_LINKS, condition);
+    }
+
+    fn publish_condition(&self, name: &str, condition: Option<HostCondition>) {
+        match condition {
+            Some(condition) => self.outputs.conditions.set_conditions(vec![condition]),
+            None => self.outputs.conditions.remove_condition(name),
         }
-        None
     }
 }
 

@@ -4,7 +4,6 @@
 
 use super::{Announcer, now};
 use crate::announce::assignments::Changes;
-use crate::announce::filter_rules::{Inputs, NextHop};
 use crate::announce::role::Freshness;
 use crate::announce::signature::NodeId;
 use crate::announce::standby::{Hosts, Node};
@@ -12,7 +11,6 @@ use fairlead_proto::view::NodeView;
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 
@@ -62,6 +60,7 @@ impl Announcer {
         {
             self.hosts = hosts.clone();
             self.responder.set_hosts(hosts);
+            self.publish_links();
         }
         for ip in &changes.addresses {
             self.follow_assignment(*ip, Pending { revision, freshness });
@@ -75,11 +74,12 @@ impl Announcer {
             self.check_at = Some(now());
         }
         // Not waiting for the data plane: in IPVS mode the kernel answers ARP as soon as that has added its route.
-        if is_first || changes.ports || self.have_handoffs_changed() {
+        if is_first || changes.ports {
             self.publish_filter();
         }
         if !changes.addresses.is_empty() {
             self.publish_unserved();
+            self.publish_links();
         }
         if self.assignments.is_empty() {
             self.responder.forget_segments();
@@ -94,7 +94,6 @@ impl Announcer {
         let servers = self.context.shared.cluster().servers;
         self.view.take(|view, touched| {
             let changes = self.assignments.update(view, &touched);
-            self.draining.update(view, &touched, own, |service| self.assignments.has_service(service));
             let hosts = if touched.all || touched.nodes { Some(other_hosts(view, own, &servers)) } else { None };
             Reading { revision: view.revision, changes, hosts }
         })
@@ -134,18 +133,14 @@ impl Announcer {
     }
 
     /// Starts to announce, watch or export the addresses whose rules are in the kernel.
-    pub(super) fn activate_programmed(&mut self, installed: &watch::Receiver<Option<Arc<Inputs>>>) {
+    pub(super) fn activate_programmed(&mut self) {
         if self.pending.is_empty() {
             return;
         }
         let applied = self.context.progress.borrow().applied;
         let now = now();
-        let wanted = self.outputs.filter.borrow().clone();
-        let installed = installed.borrow().clone();
         for (ip, pending) in std::mem::take(&mut self.pending) {
-            // Without its handoff, this node would reset the connections that the former owner still serves.
-            let has_handoff = handoff(wanted.as_deref(), ip) == handoff(installed.as_deref(), ip);
-            if pending.revision > applied || !has_handoff {
+            if pending.revision > applied {
                 self.pending.insert(ip, pending);
                 continue;
             }
@@ -195,11 +190,6 @@ impl Announcer {
             self.responder.modify_all(|ownership| ownership.confirmed(now, asked_at));
         }
     }
-}
-
-/// Returns where a filter passes the packets of the former owner of `ip`.
-fn handoff(filter: Option<&Inputs>, ip: IpAddr) -> Option<&NextHop> {
-    filter?.handoffs.get(&ip)
 }
 
 fn other_hosts(view: &NodeView, own: &str, servers: &[SocketAddr]) -> Hosts {

@@ -1,5 +1,7 @@
 //! The growing waits that keep an address from moving back and forth between nodes.
 
+use crate::announce::signature::NodeId;
+use std::collections::VecDeque;
 use std::time::Duration;
 
 /// The wait after the second loss in a row. It doubles with each further one.
@@ -8,10 +10,20 @@ const FIRST_BACK_OFF: Duration = Duration::from_secs(2);
 const MAX_BACK_OFF: Duration = Duration::from_secs(30);
 /// A loss that comes this long after the end of the last wait is unrelated, and counts as the first.
 const LOSS_MEMORY: Duration = Duration::from_secs(60);
-/// The first duration of [`Distrust`]. It is long because every move ends the connections through the holder.
+/// The first duration of [`Distrust`]. It is long because a move to a broken node is an outage.
 const FIRST_DISTRUST: Duration = Duration::from_secs(60);
 /// Its longest duration. A fault that no move cures then costs one move per node and hour.
 const MAX_DISTRUST: Duration = Duration::from_secs(3_600);
+
+/// [`Damping`] counts the moves of this period.
+const MOVE_MEMORY: Duration = Duration::from_secs(600);
+/// This many moves in that period are ordinary, as during maintenance.
+const ORDINARY_MOVES: usize = 3;
+/// The wait after the next move. It doubles with each further one.
+const FIRST_DAMPING: Duration = Duration::from_secs(4);
+const MAX_DAMPING: Duration = Duration::from_secs(300);
+/// More moves than this would not lengthen the wait.
+const MAX_MOVES: usize = 11;
 
 /// Makes a node that keeps losing an address wait before it displaces a live holder. A dead one is not protected.
 #[derive(Clone, Debug)]
@@ -66,6 +78,45 @@ impl Distrust {
 
     pub fn is_over(&self, now: Duration) -> bool {
         now >= self.until
+    }
+}
+
+/// Keeps an address that has moved often with its holder for a while. A dead one is not protected.
+#[derive(Clone, Debug, Default)]
+pub struct Damping {
+    holder: Option<NodeId>,
+    /// When the address has moved, the oldest first.
+    moves: VecDeque<Duration>,
+    until: Duration,
+}
+
+impl Damping {
+    /// Records who answers for the address.
+    pub fn record_holder(&mut self, holder: NodeId, now: Duration) {
+        let has_moved = self.holder.replace(holder).is_some_and(|earlier| earlier != holder);
+        if !has_moved {
+            return;
+        }
+        self.moves.retain(|at| now < *at + MOVE_MEMORY);
+        if self.moves.len() == MAX_MOVES {
+            self.moves.pop_front();
+        }
+        self.moves.push_back(now);
+        if let Some(doublings) = self.moves.len().checked_sub(ORDINARY_MOVES + 1) {
+            let doublings = u32::try_from(doublings).unwrap_or(u32::MAX);
+            self.until = now + doubled(FIRST_DAMPING, doublings).min(MAX_DAMPING);
+        }
+    }
+
+    /// Returns when the wait ends.
+    pub fn until(&self) -> Duration {
+        self.until
+    }
+
+    /// Returns until when the address counts as moving more often than is ordinary.
+    pub fn unstable_until(&self) -> Duration {
+        let first_excess = self.moves.iter().rev().nth(ORDINARY_MOVES);
+        first_excess.map_or(Duration::ZERO, |at| *at + MOVE_MEMORY)
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::Ownership;
 use super::back_off::Distrust;
-use super::states::{Conflict, Phase, Purpose, StandbyTimer};
+use super::states::{Announcements, Conflict, Phase, Purpose, StandbyTimer};
 use super::steps::CONFLICT_PROBE_INTERVAL;
 use crate::announce::signature::{Fitness, Signature};
 use crate::announce::takeover::{Candidate, Claim, Evidence, Holder, Reason, Verdict};
@@ -59,12 +59,12 @@ impl Ownership {
     fn is_probing_against(&self, theirs: Signature) -> bool {
         let Phase::Probing(probing) = &self.phase else { return false };
         let Purpose::Takeover { reason, holder } = &probing.purpose else {
-            return theirs.term < self.term;
+            return theirs.term < self.term && !self.is_rescuer(theirs);
         };
         let is_holder = theirs.node == holder.node;
         match reason {
             // A holder that cannot forward still answers probes.
-            Reason::PathFailed => is_holder,
+            Reason::PathFailed | Reason::LinkSilent => is_holder,
             Reason::HolderUnfit => is_holder && theirs.fitness != Fitness::Fit,
             // An answer refutes these.
             Reason::HostSilent | Reason::Unanswered => false,
@@ -90,6 +90,7 @@ impl Ownership {
             _ => Holder::new(theirs.node, now),
         };
         holder.hear(claim, now);
+        self.damping.record_holder(theirs.node, now);
         if let Phase::Standby(standby) = &mut self.phase {
             // Entering the state again would drop its timer, and a confirmation that is in flight.
             standby.holder = holder;
@@ -131,14 +132,15 @@ impl Ownership {
             self.stand_by(now, holder.clone());
             return;
         }
+        let may_displace = self.may_displace_live_holder(now);
         let Phase::Standby(standby) = &mut self.phase else { return };
         let rank = self.role.rank(standby.holder.node);
         let candidate = Candidate { rank, fitness, is_owner: self.role.is_owner() };
         match standby.holder.judge(now, evidence, candidate) {
             Verdict::Wait => {}
             Verdict::AskServers => self.doubted_at = Some(now),
-            // An unfit holder is alive, so the back-off applies.
-            Verdict::TakeOver(Reason::HolderUnfit) if !self.back_off.is_over(now) => {}
+            // An unfit holder is alive.
+            Verdict::TakeOver(Reason::HolderUnfit) if !may_displace => {}
             Verdict::TakeOver(reason) => {
                 let holder = standby.holder.clone();
                 self.probe(Purpose::Takeover { reason, holder }, now);
@@ -153,14 +155,37 @@ impl Ownership {
         if tested_at < standby.holder.since {
             return;
         }
-        let may_take_over = fitness == Fitness::Fit && self.back_off.is_over(now) && self.distrust.is_over(now);
-        if !may_take_over {
+        if self.distrust.is_over(now) {
+            self.displace(now, Reason::PathFailed, fitness);
+        }
+    }
+
+    /// The holder has stopped responding on one of the address's networks. `fitness` is this node's.
+    pub fn link_silent(&mut self, now: Duration, fitness: Fitness) {
+        self.displace(now, Reason::LinkSilent, fitness);
+    }
+
+    /// Starts to take over from a holder that still answers, if this node may.
+    fn displace(&mut self, now: Duration, reason: Reason, fitness: Fitness) {
+        let Phase::Standby(standby) = &self.phase else { return };
+        if fitness != Fitness::Fit || !self.may_displace_live_holder(now) {
             return;
         }
         let holder = standby.holder.clone();
-        // All successors test the holder, and those before this one go first.
+        // All successors have the same evidence, and those before this one go first.
         let start = now + SLOW_STAGGER * self.role.rank(holder.node);
-        self.probe(Purpose::Takeover { reason: Reason::PathFailed, holder }, start);
+        self.probe(Purpose::Takeover { reason, holder }, start);
+    }
+
+    fn may_displace_live_holder(&self, now: Duration) -> bool {
+        self.back_off.is_over(now) && now >= self.damping.until()
+    }
+
+    /// This node's clients have begun to fail. An announcement tells the successors sooner than their checks would.
+    pub fn clients_failed(&mut self, now: Duration) {
+        if self.is_settled() {
+            self.announce(now);
+        }
     }
 
     /// A connection through the holder has passed, so this node's tests can be trusted.
@@ -174,6 +199,24 @@ impl Ownership {
             && standby.timer == StandbyTimer::Idle
         {
             standby.timer = StandbyTimer::CheckHolder { due: now };
+        }
+    }
+
+    /// This process has not run for a moment. Usually the host was only busy, so the address stays served. But if the
+    /// host was paused, a successor may have taken over, and an announcement would draw its clients here to be reset.
+    pub fn lagged(&mut self, now: Duration) {
+        match &mut self.phase {
+            Phase::Holding(holding) if !self.role.successors.is_empty() => {
+                self.doubted_at = Some(now);
+                holding.announcements = match holding.announcements {
+                    Announcements::Done { .. } => Announcements::Done { search_at: Some(now) },
+                    Announcements::Sending { .. } | Announcements::Withheld { .. } => {
+                        Announcements::Withheld { search_at: now }
+                    }
+                };
+            }
+            Phase::Probing(probing) => probing.probes_left = probing.probes_left.max(1),
+            _ => {}
         }
     }
 

@@ -135,7 +135,9 @@ impl Purpose {
     pub fn probe_plan(&self) -> ProbePlan {
         match self.cause() {
             Cause::FirstUse => ProbePlan { count: 3, wait: FIRST_USE_PROBE_WAIT },
-            Cause::Assigned | Cause::HostSilent | Cause::PathFailed => ProbePlan { count: 1, wait: SINGLE_PROBE_WAIT },
+            Cause::Assigned | Cause::HostSilent | Cause::PathFailed | Cause::LinkSilent => {
+                ProbePlan { count: 1, wait: SINGLE_PROBE_WAIT }
+            }
             Cause::Doubt => ProbePlan { count: 3, wait: REPEATED_PROBE_WAIT },
             Cause::Unanswered | Cause::HolderUnfit => ProbePlan { count: 4, wait: REPEATED_PROBE_WAIT },
         }
@@ -158,11 +160,12 @@ impl Purpose {
             Self::Takeover { reason: Reason::Unanswered, .. } => Cause::Unanswered,
             Self::Takeover { reason: Reason::HolderUnfit, .. } => Cause::HolderUnfit,
             Self::Takeover { reason: Reason::PathFailed, .. } => Cause::PathFailed,
+            Self::Takeover { reason: Reason::LinkSilent, .. } => Cause::LinkSilent,
         }
     }
 }
 
-/// A [`Purpose`] without its data, for [`State`]. The last four are the [`Reason`]s for a takeover.
+/// A [`Purpose`] without its data, for [`State`]. The last five are the [`Reason`]s for a takeover.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Cause {
     FirstUse,
@@ -172,6 +175,7 @@ pub enum Cause {
     Unanswered,
     HolderUnfit,
     PathFailed,
+    LinkSilent,
 }
 
 impl Cause {
@@ -183,6 +187,7 @@ impl Cause {
             Self::Unanswered => Some("unanswered"),
             Self::HolderUnfit => Some("holder-unfit"),
             Self::PathFailed => Some("path-failed"),
+            Self::LinkSilent => Some("link-silent"),
         }
     }
 }

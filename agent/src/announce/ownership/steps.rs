@@ -23,6 +23,8 @@ const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 pub const CONFLICT_PROBE_INTERVAL: Duration = Duration::from_millis(250);
 /// A foreign machine is gone after this many unanswered probes.
 const CONFLICT_PROBES: usize = 3;
+/// Interval at which a step that waits for its handoff is tried again.
+const HANDOFF_RETRY: Duration = Duration::from_millis(2);
 
 /// A packet that is due, the most urgent first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -67,6 +69,8 @@ pub struct Surroundings {
     pub is_connected: bool,
     /// Interval between searches for another holder. It grows with the number of addresses.
     pub search_interval: Duration,
+    /// Whether the rules that keep the former holder's connections are still missing.
+    pub awaits_handoff: bool,
 }
 
 impl Ownership {
@@ -102,11 +106,16 @@ impl Ownership {
                 probing.probes_left -= 1;
                 probing.due = now + probing.purpose.probe_plan().wait;
             }
+            Phase::Probing(probing) if surroundings.awaits_handoff => probing.due = now + HANDOFF_RETRY,
             Phase::Probing(probing) => {
                 let finished = probing.clone();
                 self.finish_probing(now, &finished);
             }
             Phase::Holding(holding) => match holding.announcements {
+                Announcements::Sending { sent: 0, .. } if surroundings.awaits_handoff => {
+                    holding.announcements = Announcements::Sending { sent: 0, due: now + HANDOFF_RETRY };
+                    return None;
+                }
                 Announcements::Sending { sent, .. } => self.count_announcement(sent + 1, surroundings),
                 Announcements::Withheld { .. } | Announcements::Done { .. } => return self.search(surroundings),
             },
@@ -166,7 +175,7 @@ impl Ownership {
 
     /// The recurring step of a holder that is not the confirmed owner.
     fn search(&mut self, surroundings: Surroundings) -> Option<Outgoing> {
-        let Surroundings { now, fitness, is_connected, search_interval } = surroundings;
+        let Surroundings { now, fitness, is_connected, search_interval, .. } = surroundings;
         // Since this node took over, the servers have chosen another owner, which has not claimed the address.
         let is_superseded = self.term.generation < self.role.generation;
         if is_superseded && now >= self.assigned_at + NEW_OWNER_PATIENCE {

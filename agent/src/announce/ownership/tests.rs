@@ -19,7 +19,12 @@ fn role(own: &str) -> Role {
 }
 
 fn claim(node: &str, generation: u64, takeovers: u16) -> Claim {
-    let signature = Signature { node: NodeId::new(node), term: Term { generation, takeovers }, fitness: Fitness::Fit };
+    let signature = Signature {
+        node: NodeId::new(node),
+        term: Term { generation, takeovers },
+        fitness: Fitness::Fit,
+        has_failing_clients: false,
+    };
     Claim { interface: 1, mac: [2; 6], signature: Some(signature), is_announcement: true }
 }
 
@@ -31,7 +36,13 @@ fn foreign_claim() -> Claim {
 fn run(ownership: &mut Ownership, until: u64) -> Vec<(u128, Outgoing)> {
     let mut sent = Vec::new();
     while let Some(Step { due: now, .. }) = ownership.next().filter(|step| step.due <= ms(until)) {
-        let surroundings = Surroundings { now, fitness: Fitness::Fit, is_connected: true, search_interval: ms(1_000) };
+        let surroundings = Surroundings {
+            now,
+            fitness: Fitness::Fit,
+            is_connected: true,
+            search_interval: ms(1_000),
+            awaits_handoff: false,
+        };
         sent.extend(ownership.step(surroundings).map(|outgoing| (now.as_millis(), outgoing)));
     }
     sent
@@ -175,4 +186,36 @@ fn test_of_an_earlier_holder_displaces_nobody() {
     run(&mut ownership, 6_050);
     assert_eq!(ownership.signature(Fitness::Fit).map(|own| own.term), Some(Term { generation: 5, takeovers: 2 }));
     assert_eq!(ownership.observation(), Some(Observation::TakenOver));
+}
+
+#[test]
+fn new_owner_leaves_the_address_with_a_successor_that_has_taken_over_meanwhile() {
+    let mut ownership = Ownership::new(ms(0), role("n1"), Family::V4, Fresh);
+    run(&mut ownership, 0);
+    ownership.claimed(ms(1), claim("n3", 4, 1));
+    run(&mut ownership, 5_999);
+    assert_eq!((ownership.state(), ownership.needs_confirmation()), (State::Standby, false));
+
+    let mut reported_again = ownership.clone();
+    reported_again.claimed(ms(5_999), claim("n3", 5, 1));
+    run(&mut reported_again, 20_000);
+    assert!(!reported_again.needs_confirmation());
+
+    run(&mut ownership, 6_000);
+    ownership.confirmed(ms(6_010), ms(6_000));
+    assert_eq!(ownership.state(), State::Holding);
+}
+
+#[test]
+fn address_that_keeps_moving_waits_ever_longer_and_is_forgiven() {
+    let mut damping = back_off::Damping::default();
+    let mut waits = Vec::new();
+    for (number, node) in (0..13).zip(["n1", "n2"].iter().cycle()) {
+        damping.record_holder(NodeId::new(node), ms(number));
+        waits.push(damping.until().saturating_sub(ms(number)).as_secs());
+    }
+    assert_eq!(waits, [0, 0, 0, 0, 4, 8, 16, 32, 64, 128, 256, 300, 300]);
+    assert_eq!(damping.unstable_until(), ms(600_009));
+    damping.record_holder(NodeId::new("n3"), ms(700_000));
+    assert!(damping.until() < ms(700_000) && damping.unstable_until().is_zero());
 }

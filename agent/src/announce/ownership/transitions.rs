@@ -3,8 +3,15 @@
 use super::Ownership;
 use super::states::{Announcements, Holding, NeighborCaches, Phase, Probing, Purpose, Standby, StandbyTimer};
 use crate::announce::role::Freshness;
+use crate::announce::signature::{Fitness, Signature};
 use crate::announce::takeover::Holder;
+use crate::failover_timers::agent_stream::MAX_BACKOFF;
+use crate::failover_timers::ownership::NEW_OWNER_PATIENCE;
 use std::time::Duration;
+
+/// A new owner leaves the address with a rescuer for this long. The rescuer has to reconnect, wait for the owner in
+/// turn, and report its takeover again at its next search.
+const RESCUER_PATIENCE: Duration = MAX_BACKOFF.saturating_add(NEW_OWNER_PATIENCE.saturating_mul(2));
 
 /// Towards answering.
 impl Ownership {
@@ -45,6 +52,7 @@ impl Ownership {
         if let Some(highest) = highest {
             self.term = self.term.max(highest.next());
         }
+        self.damping.record_holder(self.role.own, now);
         let announcements = Announcements::Withheld { search_at: now };
         self.phase = Phase::Holding(Holding { since: now, caches, announcements });
     }
@@ -92,16 +100,27 @@ impl Ownership {
         self.role.is_owner() && !will_become_owner
     }
 
+    /// Returns whether a claim comes from a successor that took over while the servers were away, and serves the
+    /// address. When they return, they may choose another owner before they hear of it. Moving again would help nobody.
+    pub(super) fn is_rescuer(&self, theirs: Signature) -> bool {
+        theirs.term.takeovers > 0 && theirs.fitness == Fitness::Fit && self.role.successors.contains(&theirs.node)
+    }
+
     /// If the address is disputed, asks for the confirmation with which the owner takes it back.
     pub(super) fn dispute(&mut self, now: Duration) {
         if !self.is_disputed() {
             return;
         }
-        if self.back_off.is_over(now) {
+        let mut due = self.back_off.until();
+        let signature = self.watched().and_then(Holder::signature);
+        if signature.is_some_and(|theirs| self.is_rescuer(theirs)) {
+            due = due.max(self.assigned_at + RESCUER_PATIENCE);
+        }
+        if now >= due {
             // Further claims must not postpone the confirmation forever.
             self.doubted_at.get_or_insert(now);
         } else if let Phase::Standby(standby) = &mut self.phase {
-            standby.timer = StandbyTimer::Dispute { due: self.back_off.until() };
+            standby.timer = StandbyTimer::Dispute { due };
         }
     }
 }

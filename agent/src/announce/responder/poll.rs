@@ -1,12 +1,13 @@
 //! What the responder sends as time passes.
 
-use super::Responder;
+use super::{Responder, Unstable};
 use crate::announce::interfaces::Attachment;
-use crate::announce::ownership::{Outgoing, Surroundings};
+use crate::announce::ownership::{Outgoing, State, Surroundings};
 use crate::announce::packet::{self, Frame};
 use crate::announce::segment::Probe;
 use crate::announce::standby::{Check, Suspect, Work};
-use crate::failover_timers::neighbors::STALL;
+use crate::failover_timers::neighbors::{STALL, WATCH_INTERVAL};
+use crate::failover_timers::takeover::HOST_SILENCE;
 use crate::plan::Family;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -32,20 +33,30 @@ impl Responder {
     pub fn wake(&mut self, now: Duration, was_suspended: bool) -> bool {
         // Without neighbors to probe, nothing wakes the process and long gaps are normal.
         let was_stalled = self.standby.due().is_some() && now > self.last_run + STALL;
+        let may_be_replaced = self.is_active() && now > self.last_run + HOST_SILENCE;
         self.last_run = now;
         let was_interrupted = was_stalled || was_suspended;
         if was_interrupted {
             self.modify_all(|ownership| ownership.interrupted(now));
             self.standby.forget();
+        } else if may_be_replaced {
+            self.modify_all(|ownership| ownership.lagged(now));
         }
         was_interrupted
+    }
+
+    /// Returns whether this node answers for an address, or is about to.
+    fn is_active(&self) -> bool {
+        self.standby.holds_any() || self.addresses.next_due().is_some()
     }
 
     /// Returns when [`Self::poll`] has work next.
     pub fn next_due(&self) -> Option<Duration> {
         let waiting = Family::ALL.into_iter().filter(|family| self.addresses.first_queued(*family).is_some());
         let paced = waiting.map(|family| self.pacers.ready_at(family)).min();
-        [self.addresses.next_due(), self.standby.due(), paced].into_iter().flatten().min()
+        // Only a node that wakes often notices the shortest pause in which a successor can take over.
+        let beat = self.is_active().then(|| next_beat(self.last_run));
+        [self.addresses.next_due(), self.standby.due(), paced, beat].into_iter().flatten().min()
     }
 
     /// Returns the packets that are due. Pass the echo replies that have arrived first.
@@ -66,6 +77,10 @@ impl Responder {
             let fitness = self.fitness(ip, now);
             self.addresses.modify(ip, |address| address.ownership.observe(now, &evidence, fitness));
         }
+        for ip in self.held_by_lost_hosts() {
+            let fitness = self.fitness(ip, now);
+            self.addresses.modify(ip, |address| address.ownership.link_silent(now, fitness));
+        }
 
         while let Some(ip) = self.addresses.next_step(now, |family| self.pacers.ready_at(family) <= now) {
             self.step(now, ip, &mut output.frames);
@@ -73,6 +88,20 @@ impl Responder {
         // The steps may have changed what there is to watch.
         self.refresh(now);
         output
+    }
+
+    /// Returns the addresses whose holder is silent on another of their networks than the one on which it is heard.
+    fn held_by_lost_hosts(&self) -> Vec<IpAddr> {
+        let mut addresses = Vec::new();
+        if self.silent.lost.is_empty() {
+            return addresses;
+        }
+        for (ip, address) in self.addresses.iter() {
+            if address.holder_elsewhere(ip).iter().any(|id| self.silent.lost.contains(id)) {
+                addresses.push(ip);
+            }
+        }
+        addresses
     }
 
     /// Returns the ARP request or neighbor solicitation of a probe, if it has one.
@@ -103,14 +132,19 @@ impl Responder {
     fn step(&mut self, now: Duration, ip: IpAddr, frames: &mut Vec<Frame>) {
         let fitness = self.fitness(ip, now);
         let is_connected = self.is_connected(ip, now);
-        let surroundings = Surroundings { now, fitness, is_connected, search_interval: self.search_interval() };
+        let search_interval = self.search_interval();
+        let awaits_handoff = self.handoffs.is_awaited(ip, now);
+        let surroundings = Surroundings { now, fitness, is_connected, search_interval, awaits_handoff };
         let outgoing = self.addresses.modify(ip, |address| address.ownership.step(surroundings));
+        let signature = self.signature(ip, now);
+        if let Some(own) = signature {
+            self.record_holder(ip, own.node, own.term);
+        }
         let Some(outgoing) = outgoing.flatten() else { return };
         let Some(address) = self.addresses.get(ip) else { return };
 
         // Switches limit each port, so one frame on every interface counts once.
         self.pacers.for_address(ip).spend(now);
-        let signature = address.ownership.signature(fitness);
         for attachment in &address.attachments {
             let mut frame = self.encode(outgoing, ip, attachment);
             if let Some(signature) = signature {
@@ -137,7 +171,7 @@ impl Responder {
         }
     }
 
-    /// Derives the work of `standby` from the addresses, if they or the isolated segments have changed.
+    /// Derives the handoffs and the work of `standby` from the addresses, if they or the neighbors have changed.
     fn refresh(&mut self, now: Duration) {
         let mut isolated = BTreeSet::new();
         for (id, segment) in self.standby.segments() {
@@ -145,22 +179,55 @@ impl Responder {
                 isolated.insert(id);
             }
         }
+        let silent = self.standby.silent(now);
+        let have_neighbors_changed = isolated != self.isolated || silent != self.silent;
         let have_addresses_changed = self.addresses.take_changed();
-        if !self.is_outdated && !have_addresses_changed && isolated == self.isolated {
+        let has_wait_ended = self.unstable.expires_at.is_some_and(|at| at <= now);
+        if !self.is_outdated && !have_addresses_changed && !have_neighbors_changed && !has_wait_ended {
             return;
         }
+        self.isolated = isolated;
+        self.silent = silent;
+        self.unstable = self.find_unstable(now);
 
-        let mut work = Work::default();
+        let mut work = Work { background: self.plan_handoffs(now), ..Work::default() };
         for (ip, address) in self.addresses.iter() {
             if let Some(holder) = address.watched_holder() {
                 work.watched.insert(ip, holder);
+                work.background.extend(address.holder_elsewhere(ip));
             } else {
                 work.held.extend(address.segments(ip));
             }
         }
         self.standby.set_work(now, work, &self.interfaces);
-        self.isolated = isolated;
         self.is_outdated = false;
         self.has_changed = true;
     }
+
+    fn find_unstable(&self, now: Duration) -> Unstable {
+        let mut unstable = Unstable::default();
+        let mut ends = BTreeSet::new();
+        for (ip, address) in self.addresses.iter() {
+            if address.ownership.state() != State::Holding {
+                continue;
+            }
+            let damping = address.ownership.damping();
+            if now < damping.unstable_until() {
+                unstable.addresses.insert(ip);
+                ends.insert(damping.unstable_until());
+            }
+            if now < damping.until() {
+                unstable.damped.insert(ip);
+                ends.insert(damping.until());
+            }
+        }
+        unstable.expires_at = ends.first().copied();
+        unstable
+    }
+}
+
+/// Returns the next time at which the agent's other loops wake too.
+fn next_beat(after: Duration) -> Duration {
+    let nanos_past_beat = u64::try_from(after.as_nanos() % WATCH_INTERVAL.as_nanos()).unwrap_or(0);
+    after + WATCH_INTERVAL - Duration::from_nanos(nanos_past_beat)
 }

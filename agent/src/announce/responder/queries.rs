@@ -1,11 +1,11 @@
 //! What the responder knows about its addresses and their segments.
 
-use super::Responder;
-use crate::announce::addresses::Transition;
+use super::{Responder, Unstable};
+use crate::announce::addresses::{Address, Transition};
 use crate::announce::interfaces::{Attachment, Interfaces};
 use crate::announce::ownership::{Observation, Ownership};
 use crate::announce::segment::{Segment, SegmentId};
-use crate::announce::signature::Fitness;
+use crate::announce::signature::{Fitness, Signature};
 use crate::announce::watched::WatchedAddress;
 use crate::plan::Family;
 use std::collections::BTreeSet;
@@ -51,6 +51,10 @@ impl Responder {
         &self.isolated
     }
 
+    pub fn unstable(&self) -> &Unstable {
+        &self.unstable
+    }
+
     /// Returns what the servers have yet to learn, except what a failure of this node's link could explain.
     pub fn observations(&self, now: Duration) -> impl Iterator<Item = Observed> {
         self.addresses.iter().filter_map(move |(ip, address)| {
@@ -75,13 +79,14 @@ impl Responder {
             let Some(holder_mac) = watch.mac else { continue };
             let Some(holder) = self.standby.name(id.holder) else { continue };
             for (address, rank) in &watch.addresses {
+                let said = self.addresses.get(*address).and_then(Address::watched_holder);
                 watched.push(WatchedAddress {
                     address: *address,
                     holder: holder.to_owned(),
                     holder_mac,
                     interface: id.segment.interface,
                     rank: *rank as usize,
-                    has_failing_clients: false,
+                    has_failing_clients: said.is_some_and(|said| said.has_failing_clients),
                 });
             }
         }
@@ -101,9 +106,10 @@ impl Responder {
                 attachments.push((*ip, *interface));
             }
         }
-        // An isolated segment may have no address left. Listening for one of the host's own keeps the sockets open for
-        // the probes of neighbors.
-        for segment in &self.isolated {
+        // A segment that is isolated, or has a former holder, may have no address left. Listening for one of the host's
+        // own keeps the sockets open for the probes of neighbors.
+        let used: BTreeSet<SegmentId> = attachments.iter().map(|(ip, index)| SegmentId::new(*index, *ip)).collect();
+        for (segment, _) in self.standby.segments().filter(|(id, _)| !used.contains(id)) {
             let any_address = match segment.family {
                 Family::V4 => IpAddr::from(Ipv4Addr::UNSPECIFIED),
                 Family::V6 => IpAddr::from(Ipv6Addr::UNSPECIFIED),
@@ -132,6 +138,12 @@ impl Responder {
     /// Returns whether a neighbor has just responded on any interface of `ip`.
     pub(super) fn is_connected(&self, ip: IpAddr, now: Duration) -> bool {
         self.segments_of(ip).any(|segment| segment.is_connected(now))
+    }
+
+    /// Returns what this node signs its frames for `ip` with, or `None` if it does not answer.
+    pub(super) fn signature(&self, ip: IpAddr, now: Duration) -> Option<Signature> {
+        let signature = self.addresses.get(ip)?.ownership.signature(self.fitness(ip, now))?;
+        Some(Signature { has_failing_clients: self.failing_clients.contains(&ip), ..signature })
     }
 
     /// Returns how well this node can serve `ip`.

@@ -92,6 +92,7 @@ impl Responder {
         });
 
         let Some(theirs) = message.signature else { return };
+        self.record_holder(ip, theirs.node, theirs.term);
         let segment = SegmentId::new(interface, ip);
         let Some(watch) = self.standby.answered(segment, theirs.node, ip, message.sender) else { return };
         if !has_become_unfit {
@@ -112,8 +113,7 @@ impl Responder {
         let query = message.query?;
         let ip = query.target();
         let bytes = if let Some(attachment) = self.attachment(ip, interface) {
-            let fitness = self.fitness(ip, now);
-            let signature = self.addresses.get(ip)?.ownership.signature(fitness)?;
+            let signature = self.signature(ip, now)?;
             let is_admitted = self.addresses.modify(ip, |address| address.replies.admit(now))?;
             if !is_admitted {
                 return None;

@@ -8,8 +8,10 @@ use std::path::Path;
 const PURE: &[&str] = &[
     "agent/plan/src",
     "agent/src/announce/assignments.rs",
-    "agent/src/announce/draining.rs",
+    "agent/src/announce/conditions.rs",
     "agent/src/announce/filter_rules.rs",
+    "agent/src/announce/handoff_rules.rs",
+    "agent/src/announce/history.rs",
     "agent/src/announce/interfaces.rs",
     "agent/src/announce/packet.rs",
     "agent/src/announce/role.rs",

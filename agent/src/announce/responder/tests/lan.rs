@@ -1,5 +1,6 @@
 //! A simulated Ethernet segment with a gateway and nodes that run the real [`Responder`], and a model of the servers.
 
+use crate::announce::handoff_rules::Action;
 use crate::announce::interfaces::{Interfaces, Link};
 use crate::announce::ownership::{Observation, Ownership};
 use crate::announce::packet;
@@ -8,7 +9,7 @@ use crate::announce::role::Freshness;
 use crate::announce::signature::{Fitness, NodeId};
 use crate::announce::standby::{self, Hosts};
 use crate::packet::Mac;
-use fairlead_proto::v1::AddressAssignment;
+use fairlead_proto::v1::{AddressAssignment, FormerOwner};
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
 use std::collections::{BTreeMap, BTreeSet};
@@ -57,6 +58,22 @@ pub struct Faults {
     pub delay: Duration,
 }
 
+impl Faults {
+    /// The whole host stands still, or is dead.
+    pub fn paused() -> Self {
+        Self { is_deaf: true, is_mute: true, is_stalled: true, has_no_server: true, ..Self::default() }
+    }
+}
+
+/// What becomes of a client's segment.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Fate {
+    Delivered,
+    /// The client will send it again.
+    Lost,
+    Reset,
+}
+
 enum Packet {
     Frame(Vec<u8>),
     EchoRequest,
@@ -80,6 +97,7 @@ pub struct Lan {
     /// By host.
     pub faults: Vec<Faults>,
     pub has_quorum: bool,
+    pub patience: Duration,
     /// The share of frames that each link loses.
     pub loss: f64,
     /// The replicated state.
@@ -109,6 +127,7 @@ impl Lan {
             now: Duration::ZERO,
             faults: vec![Faults::default(); nodes + 1],
             has_quorum: true,
+            patience: Duration::ZERO,
             loss: 0.0,
             assignments: BTreeMap::new(),
             cache: BTreeMap::new(),
@@ -164,6 +183,32 @@ impl Lan {
     pub fn serves(&self, node: usize, client: usize) -> bool {
         let Faults { is_blocked, is_unfit, .. } = self.faults[node];
         self.passes(client, node) && self.passes(node, client) && !is_blocked && !is_unfit
+    }
+
+    /// Follows a segment of a connection that was opened through the node `opened_at`.
+    pub fn fate(&self, ip: IpAddr, opened_at: usize) -> Fate {
+        let mut node = self.cache[&ip];
+        let mut was_returned = false;
+        for _ in 0..64 {
+            if self.faults[node].is_deaf {
+                break;
+            }
+            if node == opened_at {
+                return Fate::Delivered;
+            }
+            let handoffs = self.responder(node).handoffs().get(&ip);
+            let next = match handoffs.map(|handoffs| handoffs[0].action) {
+                Some(Action::PassTo(next)) => next,
+                Some(Action::ReturnTo(next)) if !std::mem::replace(&mut was_returned, true) => next,
+                _ => return Fate::Reset,
+            };
+            node = self.host_at(next).unwrap();
+        }
+        Fate::Lost
+    }
+
+    pub fn responder(&self, node: usize) -> &Responder {
+        self.nodes[node].responder.as_ref().unwrap()
     }
 
     /// Starts a node's agent again from its saved view.
@@ -269,6 +314,8 @@ impl Lan {
         let (now, node) = (self.now, &mut self.nodes[number]);
         let Some(responder) = node.responder.as_mut().filter(|_| !self.faults[number].is_stalled) else { return };
         responder.wake(now, false);
+        responder.set_patience(self.patience);
+        responder.set_installed_handoffs(responder.handoffs().clone());
         let replies = responder.receive(now, &std::mem::take(&mut node.frames));
         node.echoes.drain(..).for_each(|address| responder.receive_echo(now, address));
         let output = responder.poll(now);
@@ -336,7 +383,7 @@ impl Lan {
             let silence = self.now - self.silent_since.get(&node).copied().unwrap_or_default();
             let is_isolated = !self.nodes[node].responder.as_ref().unwrap().isolated().is_empty();
             let Faults { is_deaf, is_mute, has_no_server, .. } = self.faults[node];
-            silence > ms(if has_no_server && (is_deaf || is_mute) { 1_500 } else { 10_000 })
+            silence > ms(if has_no_server && (is_deaf || is_mute) { 1_500 } else { 10_000 }) + self.patience
                 || (silence.is_zero() && (is_isolated || self.faults[node].is_unfit))
         };
         let candidates = self.candidates(ip);
@@ -348,6 +395,9 @@ impl Lan {
 
     pub fn move_address(&mut self, ip: IpAddr, node: usize) {
         let assignment = self.assignments.get_mut(&ip).unwrap();
+        assignment.former_owners.retain(|former| former.node != name(node));
+        let former = FormerOwner { node: assignment.nodes[0].clone(), generation: assignment.generation };
+        assignment.former_owners.insert(0, former);
         assignment.successors.retain(|other| *other != name(node));
         assignment.successors.append(&mut std::mem::replace(&mut assignment.nodes, vec![name(node)]));
         assignment.generation += 1;
@@ -364,7 +414,7 @@ impl Lan {
                 self.nodes[node].responder.as_mut().unwrap().path_passed(key.0);
             } else {
                 let since = earlier.get(&key).copied().unwrap_or(self.now);
-                if self.now >= since + ms(1_500) {
+                if self.now >= since + ms(1_500) + self.patience {
                     self.fail_path(node, key.0, number(&key.1));
                 }
                 self.nodes[node].failing_since.insert(key, since);

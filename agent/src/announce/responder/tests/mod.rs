@@ -7,7 +7,7 @@ use super::*;
 use crate::announce::interfaces::Link;
 use crate::announce::interfaces::tests::{interfaces, link};
 use crate::announce::packet;
-use lan::{Faults, GATEWAY, Lan, ms};
+use lan::{Fate, Faults, GATEWAY, Lan, ms};
 
 const IP: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(192, 0, 2, 200));
 const CLIENT: Mac = [2, 9, 9, 9, 9, 9];
@@ -178,4 +178,69 @@ fn cost_of_standing_by_is_bounded() {
     lan.run_for(ms(20_000));
     assert!(lan.sent.iter().filter(|(_, host)| *host == 1).count() <= 20 * 13);
     assert_eq!(lan.moves, 0);
+}
+
+#[test]
+fn connections_wait_five_seconds_for_a_dead_holder_and_those_before_it_go_on() {
+    let (mut lan, ip) = three_nodes(false);
+    lan.move_address(ip, 2);
+    lan.run_for(ms(3_000));
+    lan.faults[2] = Faults::paused();
+    lan.run_for(ms(4_900));
+    assert_eq!((lan.cache[&ip], lan.fate(ip, 1), lan.fate(ip, 2)), (3, Fate::Lost, Fate::Lost));
+    lan.run_for(ms(800));
+    assert_eq!((lan.fate(ip, 1), lan.fate(ip, 2)), (Fate::Delivered, Fate::Reset));
+    lan.faults[2] = Faults::default();
+    lan.run_for(ms(2_000));
+    assert_eq!((lan.fate(ip, 1), lan.fate(ip, 2)), (Fate::Delivered, Fate::Delivered));
+}
+
+#[test]
+fn move_waits_for_its_handoff_but_not_for_long() {
+    let answers_after = |installed_after: u64| {
+        let mut responder = Responder::new("n1".into(), interfaces(&[link("eth0", "", &["192.0.2.1/24"])]), 40);
+        let former = crate::announce::standby::Node { name: "n2".into(), addresses: vec![[192, 0, 2, 2].into()] };
+        responder.set_hosts(Hosts { nodes: [(NodeId::new("n2"), former)].into(), servers: Vec::new() });
+        let moved = AddressAssignment { nodes: vec!["n1".into()], former_owner: "n2".into(), ..Default::default() };
+        responder.assign(ms(0), IP, Some(&moved), Freshness::Fresh);
+        (0..5_000).step_by(10).find(|now| {
+            if *now == installed_after {
+                responder.set_installed_handoffs(responder.handoffs().clone());
+            }
+            responder.poll(ms(*now));
+            responder.signature(IP, ms(*now)).is_some()
+        })
+    };
+    assert_eq!([20, 900, 4_000].map(answers_after), [Some(50), Some(900), Some(3_000)]);
+}
+
+#[test]
+fn patience_outlasts_a_pause_and_delays_a_takeover_by_as_much() {
+    let (mut lan, ip) = three_nodes(false);
+    lan.patience = ms(4_000);
+    lan.faults[1] = Faults::paused();
+    lan.run_for(ms(3_900));
+    lan.faults[1] = Faults::default();
+    lan.run_for(ms(5_000));
+    assert_eq!((lan.moves, lan.holders(ip)), (0, vec![1]));
+    lan.faults[1] = Faults::paused();
+    lan.run_for(ms(5_000));
+    assert_ne!(lan.cache[&ip], 1);
+}
+
+#[test]
+fn address_that_keeps_moving_is_reported_and_still_leaves_a_dead_holder() {
+    let (mut lan, ip) = three_nodes(false);
+    for node in [2, 1, 2, 1, 2] {
+        lan.move_address(ip, node);
+        lan.run_for(ms(1_500));
+    }
+    assert_eq!(lan.responder(2).unstable().damped, [ip].into());
+    lan.faults[2].is_blocked = true;
+    lan.run_for(ms(4_000));
+    assert_eq!(lan.cache[&ip], 2);
+    lan.faults[2] = Faults::paused();
+    lan.run_for(ms(700));
+    let holder = lan.cache[&ip];
+    assert_eq!((holder != 2, &lan.responder(holder).unstable().addresses), (true, &[ip].into()));
 }

@@ -1,9 +1,10 @@
 //! Seeded runs with overlapping faults, delays and pauses. What is expected follows from the faults alone.
 
-use super::lan::{Faults, GATEWAY, Lan, ms};
+use super::lan::{Fate, Faults, GATEWAY, Lan, ms};
 use rand::rngs::StdRng;
 use rand::seq::{IndexedRandom as _, SliceRandom as _};
 use rand::{Rng as _, SeedableRng as _};
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 const SEEDS: u64 = 300;
@@ -139,6 +140,41 @@ fn run_with_disturbances(seed: u64) {
     assert!(addresses.iter().all(|ip| lan.holders(*ip) == [lan.owner(*ip)]), "{history:?}");
 }
 
+/// Hosts pause for up to 3 s, also at the same time. Straight to a backend, every connection would survive that.
+fn run_with_pauses(seed: u64) {
+    let random = &mut StdRng::seed_from_u64(seed);
+    let (mut lan, addresses) = start(random);
+    lan.has_quorum = random.random_bool(0.7);
+    let mut history = vec![format!("seed {seed}, quorum {}", lan.has_quorum)];
+    let mut pauses =
+        Vec::from_iter((0..random.random_range(1..=3)).map(|_| lan.now + ms(random.random_range(0..5_000))));
+    let mut ends = Vec::new();
+    let mut connections = BTreeSet::new();
+    let mut have_overlapped = false;
+    for _ in 0..600 {
+        let now = lan.now;
+        for _ in pauses.extract_if(.., |at| *at <= now) {
+            let node = victim(&lan, &addresses, random);
+            if !lan.faults[node].is_stalled {
+                lan.faults[node] = Faults::paused();
+                ends.push((now + ms(random.random_range(500..3_000)), node));
+                history.push(format!("{now:?}: n{node} pauses until {:?}", ends[ends.len() - 1].0));
+            }
+        }
+        for (_, node) in ends.extract_if(.., |(at, _)| *at <= now) {
+            lan.faults[node] = Faults::default();
+        }
+        connections.extend(addresses.iter().map(|ip| (*ip, lan.cache[ip])));
+        lan.run_for(ms(20));
+        have_overlapped |= ends.len() > 1;
+        // A node that was paused during a takeover cannot learn of it while that holder is paused in turn.
+        for (ip, node) in connections.iter().filter(|(_, node)| !(have_overlapped && lan.faults[*node].is_stalled)) {
+            assert_ne!(lan.fate(*ip, *node), Fate::Reset, "{history:?}: through n{node} at {:?}", lan.now);
+        }
+    }
+    assert!(connections.iter().all(|(ip, node)| lan.fate(*ip, *node) == Fate::Delivered), "{history:?}");
+}
+
 /// Runs all seeds, or those in `SIMULATION_SEEDS=FIRST-LAST`.
 fn run_seeds(run: fn(u64)) {
     let chosen = std::env::var("SIMULATION_SEEDS").ok();
@@ -156,4 +192,9 @@ fn address_reaches_a_node_that_can_serve_it_and_ends_with_one_holder() {
 #[test]
 fn nothing_moves_while_the_holder_works() {
     run_seeds(run_with_disturbances);
+}
+
+#[test]
+fn pauses_cut_no_connection() {
+    run_seeds(run_with_pauses);
 }

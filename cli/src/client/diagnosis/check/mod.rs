@@ -67,6 +67,8 @@ topics! {
     WARNINGS = "warnings",
     WORKLOADS = "workloads",
     // One for each type of host condition.
+    ADDRESSES_STABLE = "addressesstable",
+    ADDRESS_LINKS_UP = "addresslinksup",
     AGENT_RESPONSIVE = "agentresponsive",
     BRIDGES_FORWARD_SERVICES = "bridgesforwardservices",
     CONNTRACK_LIBERAL = "conntrackliberal",
