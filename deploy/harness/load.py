@@ -40,6 +40,11 @@ def backend_process(host: Host, *ports: int) -> Process:
     return Process(f"backend-{host.name}", *host.command(sys.executable, PROGRAMS / "backend.py", host.name, *ports))
 
 
+def silent_connections(backend: Process) -> list[str]:
+    """Describes the connections that a `backend_process` has accepted, and that have said nothing."""
+    return [line for line in backend.read_log().splitlines() if line.startswith("silent connection")]
+
+
 def burst(host: Host, address: str, port: int, rate: int, seconds: float, timeout: float) -> list[Attempt]:
     """Opens `rate` connections per second for a while, and returns them."""
     return _parse(host.run(*_client(address, port, rate, timeout), f"--seconds={seconds}").stdout)
@@ -161,3 +166,35 @@ class Connection:
     def _ask(self) -> str:
         self._socket.sendall(b"request\n")
         return self._socket.recv(512).decode().partition(" ")[0]
+
+
+class BusyConnections:
+    """Established connections, each of which makes ten requests a second until `stop`."""
+
+    def __init__(self, host: Host, address: str, port: int, count: int) -> None:
+        self._name = f"{host.name} -> {with_port(address, port)}"
+        self._stopped = threading.Event()
+        self._problems: list[str] = []
+        connections = [Connection(host, address, port) for _ in range(count)]
+        self._threads = [threading.Thread(target=self._run, args=(each,), daemon=True) for each in connections]
+        for thread in self._threads:
+            thread.start()
+
+    def problems(self) -> list[str]:
+        """Describes those that have been cut so far."""
+        return [f"{self._name}: {problem}" for problem in self._problems]
+
+    def stop(self) -> list[str]:
+        """Makes a last request on each, and returns the `problems`."""
+        self._stopped.set()
+        for thread in self._threads:
+            thread.join()
+        return self.problems()
+
+    def _run(self, connection: Connection) -> None:
+        is_last = False
+        while not is_last:
+            is_last = self._stopped.wait(0.1)
+            if problems := connection.problems():
+                self._problems += problems
+                return

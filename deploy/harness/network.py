@@ -183,6 +183,11 @@ class Switch:
     def set_links(self, hosts: list[Host], up: bool) -> None:
         self.gateway.configure(*(f"link set {host.name}{self._suffix} {'up' if up else 'down'}" for host in hosts))
 
+    def set_attached(self, host: Host, attached: bool) -> None:
+        """A host that is not attached keeps its carrier, but no frame passes."""
+        master = f"master br{self._index}" if attached else "nomaster"
+        self.gateway.configure(f"link set {host.name}{self._suffix} {master}")
+
 
 def remove_all_hosts() -> None:
     """Also removes the links and switches of the namespace that this process is in."""

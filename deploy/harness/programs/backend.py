@@ -1,18 +1,26 @@
 #!/usr/bin/env python3
-"""A TCP server that answers every line with its own name and the client's address, in both address families."""
+"""A TCP server that answers every line with its own name and the client's address, in both address families.
+
+It logs each connection that ends before its first line. Databases hold those against the client.
+"""
 
 import argparse
 import asyncio
 import contextlib
 import socket
+import sys
 
 
 async def serve(name: str, ports: list[int]) -> None:
     async def answer(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        has_spoken = False
         with contextlib.suppress(OSError), contextlib.closing(writer):
             while await reader.readline():
+                has_spoken = True
                 source = writer.get_extra_info("peername")[0].removeprefix("::ffff:")
                 writer.write(f"{name} {source}\n".encode())
+        if not has_spoken:
+            print(f"silent connection from {writer.get_extra_info('peername')}", file=sys.stderr, flush=True)
 
     servers = []
     for port in ports:

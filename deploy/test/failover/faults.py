@@ -1,7 +1,9 @@
 """Injects the faults that `model` plans into a Lab, and takes them back."""
 
 import contextlib
+import json
 import threading
+import time
 
 from deploy.harness.objects import SERVICE_PORT
 from deploy.test.failover.model import LAN, TRANSIENT_SECONDS
@@ -19,7 +21,9 @@ class Injector:
 
     def inject(self, fault):
         node = self._nodes[fault.hosts[0]]
-        if fault.group == "host":
+        if fault.group == "disturbance":
+            self._disturb(fault)
+        elif fault.group == "host":
             for network in sorted({LAN, self._plan.network}):
                 self._link_down(_port(node.name, network))
         elif fault.variant == "down":
@@ -34,6 +38,37 @@ class Injector:
 
     def heal(self):
         self._undo.close()
+
+    def _disturb(self, fault):
+        syns = f"INPUT ! -i lo -p tcp --dport {self._backend_port} --syn"
+        limit = f"{syns} -m hashlimit --hashlimit-name seed{self._plan.seed}{fault.variant[0]} --hashlimit-above"
+        for node in (self._nodes[name] for name in fault.hosts):
+            if fault.variant == "pause":
+                with self._lab.paused(node):
+                    time.sleep(fault.seconds)
+            elif fault.variant == "slow-accept":
+                node.backend.freeze()
+                time.sleep(1)
+                node.backend.resume()
+            elif fault.variant == "loss":
+                self._iptables(node.host, "raw", "PREROUTING ! -i lo -m statistic --mode random --probability 0.02")
+            elif fault.variant == "overload":
+                self._iptables(node.host, "filter", f"{limit} 10/second")
+            elif fault.variant == "rate-limit":
+                self._iptables(node.host, "filter", f"{limit} 5/second --hashlimit-mode srcip", "REJECT")
+            else:
+                # With the policy Cluster, the backends see the nodes' addresses, so those are the ones to admit.
+                admitted = [self._lab.client] if self._plan.policy == "Local" else [n.host for n in self._lab.nodes]
+                self._iptables(node.host, "filter", syns)
+                for host in admitted:
+                    for address in _addresses_of(host, self._plan.family):
+                        self._iptables(node.host, "filter", f"{syns} -s {address}", "RETURN")
+
+    def _iptables(self, host, table, rule, target="DROP"):
+        """Inserts a rule in the plan's family. The kernel for IPVS mode has no nftables."""
+        program = "iptables" if self._plan.family == 4 else "ip6tables"
+        host.run(program, "-w", "-t", table, "-I", *rule.split(), "-j", target)
+        self._undo.callback(host.run, program, "-w", "-t", table, "-D", *rule.split(), "-j", target)
 
     def _link_down(self, port):
         self._lab.lan.configure(f"link set {port} down")
@@ -54,7 +89,11 @@ class Injector:
             self._undo.callback(resume)
 
     def _firewall(self, host, variant):
-        if variant == "ingress":
+        if self._plan.mode == "ipvs":
+            echo = "icmp --icmp-type" if self._plan.family == 4 else "icmpv6 --icmpv6-type"
+            match = f"{echo} echo-request" if variant == "echo" else f"tcp --dport {self._backend_port}"
+            self._iptables(host, "filter", f"INPUT -p {match}")
+        elif variant == "ingress":
             hook = f'ingress device "{"eth0" if self._plan.network == LAN else "eth1"}"'
             self._drop(host, "netdev", {hook: [f"tcp dport {{ {SERVICE_PORT}, {self._node_port} }}"]})
         elif variant == "set":
@@ -80,6 +119,12 @@ class Injector:
             lines += [*(f"{expression} drop" for expression in expressions), "}"]
         host.run("nft", "-f", "-", stdin="\n".join([*lines, "}\n"]))
         self._undo.callback(host.run, "nft", f"delete table {table}")
+
+
+def _addresses_of(host, family):
+    interfaces = json.loads(host.run("ip", "-json", f"-{family}", "address", "show", "scope", "global").stdout)
+    ethernet = [interface for interface in interfaces if interface.get("ifname", "").startswith("eth")]
+    return [address["local"] for interface in ethernet for address in interface["addr_info"] if address]
 
 
 def _port(host, network):

@@ -9,6 +9,7 @@ A scenario can ask for another number of nodes, of which the first three have a 
 Every host has IPv6 too. Servers and agents use mutual TLS and the default timing, unless a scenario passes flags.
 """
 
+import contextlib
 import re
 import shutil
 import time
@@ -69,6 +70,7 @@ class Lab:
         self.lan = Host.create("lan", current=True)
         switch = Switch(self.lan, LAN)
         self.hosts, self.add_host = switch.hosts, switch.add_host
+        self.has_public_network = False
         self.client = self.add_host("client", 100)
         self.nodes = [self._add_node(f"node{number}", 10 + number, backend_ports) for number in range(1, nodes + 1)]
 
@@ -77,6 +79,7 @@ class Lab:
     def add_public_network(self):
         """Connects every host's eth1 to the switch br1, at the port HOST-public."""
         switch = Switch(self.lan, PUBLIC, index=1, suffix="-public")
+        self.has_public_network = True
         for number, host in enumerate(self.hosts, 10):
             switch.connect(host, number)
 
@@ -101,7 +104,8 @@ class Lab:
     def remove(self):
         """Removes the processes, hosts and files, so that the sandbox can have another Lab."""
         kill_all()
-        self.lan.run("nft", "flush ruleset")
+        if not self.case.in_vm:
+            self.lan.run("nft", "flush ruleset")
         remove_all_hosts()
         for path in [BOOTSTRAP, *WORK.glob("node*"), *WORK.glob("*.log")]:
             shutil.rmtree(path) if path.is_dir() else path.unlink(missing_ok=True)
@@ -194,6 +198,22 @@ class Lab:
 
     def reconnect(self, node):
         self.lan.configure(f"link set {node.name} master br0 up")
+
+    @contextlib.contextmanager
+    def paused(self, node):
+        """Stops a host during the body, as a hypervisor does: nothing runs, and no frame passes."""
+        self.use_server_of(self.others(node)[0])
+        ports = {node.name: "br0"}
+        if self.has_public_network:
+            ports[f"{node.name}-public"] = "br1"
+        processes = [process for process in (node.agent, node.server, node.backend) if process]
+        self.lan.configure(*(f"link set {port} nomaster" for port in ports))
+        for process in processes:
+            process.freeze()
+        yield
+        self.lan.configure(*(f"link set {port} master {bridge}" for port, bridge in ports.items()))
+        for process in processes:
+            process.resume()
 
     def move_leader(self, node):
         """Makes the server of `node` the leader."""

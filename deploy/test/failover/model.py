@@ -6,7 +6,9 @@ Hosts are names here. `faults` injects what this module plans.
 import random
 from dataclasses import dataclass
 
-MODES = ("nftables", "iptables")
+MODES = ("nftables", "iptables", "ipvs")
+# One seed in this many runs in IPVS mode, whose user-mode kernel is slow. One in the second has only disturbances.
+IPVS_SHARE, DISTURBED_SHARE = 20, 3
 SERVERS = ("node1", "node2", "node3")
 CLIENT, GATEWAY = "client", "lan"
 LAN, PUBLIC = "lan", "public"
@@ -15,6 +17,7 @@ TRANSIENT_SECONDS = 2
 
 # What the design allows for recovery. The times of several faults add up.
 TAKEOVER_SECONDS, EJECTION_SECONDS, BLOCKED_OWNER_SECONDS, SILENT_AGENT_SECONDS = 0.5, 1.5, 3, 13
+SILENT_ENDPOINT_SECONDS = 4
 
 # {group: (weight, variants)}
 KINDS = {
@@ -26,22 +29,29 @@ KINDS = {
     "agent": (3, ("killed", "stopped", "restarted", "stalled")),
     "servers": (3, ("killed", "stopped")),
 }
+# These need nftables in the switch, or depend on the hooks that a packet passes.
+NOT_IN_IPVS = ("silent", "deaf", "mute", "one-way", "gateway", "forward", "replies", "ingress", "set")
+# What happens on an ordinary day, while nothing is broken.
+DISTURBANCES = ("pause", "pause", "loss", "overload", "rate-limit", "allow-list", "slow-accept")
 
 
 @dataclass(frozen=True)
 class Fault:
     group: str
     variant: str
-    # A cut drops what the first host sends to the second. Only "servers" has any other number than one.
+    # A cut drops what the first host sends to the second. Only "servers" and disturbances have any number.
     hosts: tuple
     network: str | None
     # Seconds since the previous fault.
     delay: float
+    # The length of a pause.
+    seconds: float = 0
 
     def __str__(self):
         hosts = (" to " if self.group == "cut" else ", ").join(self.hosts)
         network = f" on {self.network}" if self.network else ""
-        return f"{f'after {self.delay} s ' if self.delay else ''}{self.group} {self.variant}: {hosts}{network}"
+        length = f" for {self.seconds} s" if self.seconds else ""
+        return f"{f'after {self.delay} s ' if self.delay else ''}{self.group} {self.variant}: {hosts}{network}{length}"
 
     @property
     def transient(self):
@@ -95,6 +105,11 @@ class Plan:
         )
 
     @property
+    def is_disturbed(self):
+        """Whether nothing is broken, so that controls tell what to expect, and not the model."""
+        return self.faults[0].group == "disturbance"
+
+    @property
     def shape(self):
         """Plans of one mode and shape can share a cluster."""
         return len(self.nodes), self.network
@@ -103,18 +118,22 @@ class Plan:
 def plan(seed):
     generator = random.Random(seed)
     nodes = tuple(f"node{number + 1}" for number in range(generator.choice((3, 3, 4, 5))))
+    mode = MODES[seed % 2]
+    if seed % IPVS_SHARE == 0:
+        mode, nodes = "ipvs", SERVERS
     network, policy = generator.choice((LAN, PUBLIC)), generator.choice(("Cluster", "Local"))
     backends = tuple(sorted(generator.sample(nodes, generator.randint(2, min(len(nodes), 4)))))
     owner = generator.choice(backends if policy == "Local" else nodes)
     family, leader, count = generator.choice((4, 6)), generator.choice(SERVERS), generator.choice((1, 2, 2, 3, 3))
-    faults = []
+    faults = _draw_disturbances(generator, backends, owner, count) if seed % DISTURBED_SHARE == 2 else []
     while len(faults) < count:
         delay = generator.choice((0, 0, 0.3, 1)) if faults else 0
         fault = _draw(generator, nodes, owner, network, delay)
         useless = fault.group == "backend" and fault.hosts[0] not in backends
+        useless |= mode == "ipvs" and fault.variant in NOT_IN_IPVS
         if not useless and not any(_overlap(fault, other) for other in faults):
             faults.append(fault)
-    return Plan(seed, MODES[seed % len(MODES)], nodes, network, family, policy, backends, owner, leader, tuple(faults))
+    return Plan(seed, mode, nodes, network, family, policy, backends, owner, leader, tuple(faults))
 
 
 def _draw(generator, nodes, owner, address_network, delay):
@@ -129,6 +148,19 @@ def _draw(generator, nodes, owner, address_network, delay):
     elif variant == "one-way":
         hosts = tuple(generator.sample([*hosts, generator.choice([n for n in nodes if n not in hosts])], 2))
     return Fault(group, variant, hosts, network, delay)
+
+
+def _draw_disturbances(generator, backends, owner, count):
+    disturbances = []
+    for variant in generator.sample(DISTURBANCES, count):
+        if variant == "pause":
+            hosts = (owner if generator.random() < 0.7 else generator.choice(backends),)
+            seconds = generator.choice((0.5, 1, 2, 3))
+        else:
+            hosts = tuple(sorted(generator.sample(backends, generator.randint(1, len(backends)))))
+            seconds = 0
+        disturbances.append(Fault("disturbance", variant, hosts, None, generator.choice((0, 0.3, 1)), seconds))
+    return disturbances
 
 
 def _overlap(one, other):
@@ -234,6 +266,8 @@ class Expectation:
                 total += SILENT_AGENT_SECONDS if may_own else TAKEOVER_SECONDS
             elif fault.group in ("host", "link") and self.plan.network == LAN:
                 total += TAKEOVER_SECONDS + EJECTION_SECONDS
+            elif fault.variant == "black-holed":
+                total += SILENT_ENDPOINT_SECONDS
             elif not fault.harmless:
                 total += BLOCKED_OWNER_SECONDS
             may_have_moved |= not fault.harmless

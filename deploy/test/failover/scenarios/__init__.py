@@ -5,6 +5,8 @@ from deploy.test.failover.scenarios import (  # noqa: F401
     conflicts,
     endpoints,
     false_alarms,
+    handoff,
+    harmless_probes,
     health,
     random_faults,
     routed,

@@ -1,12 +1,13 @@
 """An address belongs on a node that can serve it, with or without servers."""
 
+import json
 import time
 
 from deploy.harness.case import differs
 from deploy.harness.load import Connection
-from deploy.harness.network import FAMILIES
-from deploy.harness.objects import SERVICE_PORT
-from deploy.test.failover.lab import NOT_IN_IPVS, PUBLIC, WELL_WITHIN_GRACE_SECONDS, scenario
+from deploy.harness.network import FAMILIES, Subnet
+from deploy.harness.objects import SERVICE_PORT, workloads_directory, write_workload
+from deploy.test.failover.lab import BACKEND_PORT, NOT_IN_IPVS, PUBLIC, WELL_WITHIN_GRACE_SECONDS, scenario
 from deploy.test.failover.neighbours import claims, mac_address, neighbour_cache, responders
 from deploy.test.failover.scenarios.health import dropping
 from deploy.test.hosts.case import LAN
@@ -73,6 +74,63 @@ def client_link_silent(lab):
         )
     lab.expect("no address moves back", differs(lab.announcers(), owners))
     lab.expect("the endpoints stay", differs(lab.versions("web"), before))
+
+
+@scenario("second-link-multipath", "the same with a multipath default route", (), NOT_IN_IPVS, multipath=True)
+@scenario("second-link-dies", "the pool is outside all subnets, and the link to the clients dies", multipath=False)
+def second_link_dies(lab, multipath):
+    outside = Subnet("198.51.100.0/24", "2001:db8:f::/64")
+    lab.add_public_network()
+    for family, network in outside.cidr.items():
+        lab.client.configure(f"route add {network} dev eth1")
+        for node in lab.nodes if multipath else ():
+            hops = " ".join(f"nexthop via {subnet[1][family]}" for subnet in (LAN, PUBLIC))
+            node.host.run("ip", f"-{family}", "route", "replace", "default", *hops.split())
+    lab.start()
+    owner = lab.nodes[2]
+    addresses = lab.create_load_balancer_on(owner, outside)
+    loads = lab.start_loads(lab.client, addresses)
+    # The successors must have heard the owner on both networks.
+    time.sleep(3)
+    lab.lan.configure(f"link set {owner.name}-public down")
+    cut = time.monotonic()
+    expect_all_moved(lab, addresses, owner)
+    lab.expect_no_failures("no new connection fails", *loads, in_flight_until=cut)
+
+
+@scenario("only-link-dies", "the only node on the pool's network loses its link to it", excluded=NOT_IN_IPVS)
+def only_link_dies(lab):
+    lab.add_public_network()
+    owner = lab.nodes[2]
+    for node in lab.others(owner):
+        node.host.configure("link delete eth1")
+    lab.start()
+    lab.create_load_balancer_on(owner, PUBLIC)
+    lab.lan.configure(f"link set {owner.name}-public down")
+    lab.expect_output("why names the link", ["eth1 has no carrier"], "why", "public")
+    lab.lan.configure(f"link set {owner.name}-public up")
+    lab.case.expect_exit("why exits 0 with the link back", 0, "why", "public")
+
+
+@scenario("shared-address", "one of two Local Services at an address loses its last pod", excluded=NOT_IN_IPVS)
+def shared_address(lab):
+    lab.start()
+    write_workload(lab.nodes[0].host, "other", BACKEND_PORT)
+    lab.create_pool()
+    spec = {"annotations": {"fairlead.io/allow-shared-ip": "edge"}, "externalTrafficPolicy": "Local"}
+    addresses = lab.create_load_balancer(**spec)
+    ports = [{"name": "tcp", "port": SERVICE_PORT + 1, "targetPort": "tcp"}]
+    shared = lab.create_load_balancer("other", selector={"app": "other"}, ports=ports, **spec)
+    lab.expect("they share the addresses", differs(shared, addresses))
+    written = lab.cluster.cli("replace", "-f", "-", stdin=json.dumps(lab.get("other"))).output
+    lab.expect("a write warns about the sharing", [written] * ("select different pods" not in written))
+    loads = lab.start_loads(lab.client, addresses)
+    (workloads_directory(lab.nodes[0].host) / "other.json").unlink()
+    lab.eventually(
+        "the other Service says why it is down", lambda: differs(lab.announcement("other")["status"], "False")
+    )
+    lab.expect_reachable_from_scratch("the healthy Service", addresses)
+    lab.expect_no_failures("none of its connections fails", *loads)
 
 
 def start_local(lab, **spec):

@@ -1,0 +1,134 @@
+"""A false alarm costs nothing: a move keeps the former owner's connections, and a pause refuses nobody."""
+
+import time
+
+from deploy.harness.case import differs
+from deploy.harness.load import BusyConnections
+from deploy.harness.objects import SERVICE_PORT
+from deploy.test.failover.lab import NOT_IN_IPVS, scenario
+from deploy.test.failover.scenarios.takeover import expect_all_moved, expect_taken_over, holders
+
+PATIENCE = "fairlead.io/failover-patience"
+
+
+def hold(lab, addresses):
+    return [BusyConnections(lab.client, address, SERVICE_PORT, 4) for address in addresses.values()]
+
+
+def cut_among(held):
+    return [problem for connections in held for problem in connections.stop()]
+
+
+def set_patience(lab, value):
+    lab.cluster.cli("annotate", "namespace", "kube-system", f"{PATIENCE}={value}", "--overwrite")
+
+
+@scenario("paused-owners-local", "the same with externalTrafficPolicy Local", policy="Local")
+@scenario("paused-owners", "two owners in a row pause, and lose the address", ("nftables",), policy="Cluster")
+def paused_owners(lab, policy):
+    lab.start()
+    addresses = lab.create_load_balancer_on(lab.nodes[2], externalTrafficPolicy=policy)
+    loads, held = lab.start_loads(lab.client, addresses), []
+    for _ in range(2):
+        owner = lab.owner(addresses[4])
+        held += hold(lab, addresses)
+        with lab.paused(owner):
+            expect_taken_over(lab, addresses, owner)
+            time.sleep(1)
+        expect_all_moved(lab, addresses, owner)
+        lab.expect_endpoints("the host's endpoint is ready again", lab.nodes)
+        lab.wait_until_programmed("public")
+    lab.expect("no established connection is cut", cut_among(held))
+    lab.expect_no_failures("no new connection fails", *loads)
+
+
+@scenario("planned-moves", "the addresses visit every node, and return to the first")
+def planned_moves(lab):
+    lab.start()
+    first = lab.nodes[2]
+    addresses = lab.create_load_balancer_on(first)
+    held = []
+    for node in (*lab.others(first), first):
+        held += hold(lab, addresses)
+        for other in lab.nodes:
+            lab.cluster.cli("label", "node", other.name, f"edge={str(other is node).lower()}", "--overwrite")
+        expected = {address: {node.name} for address in addresses.values()}
+        lab.eventually(f"the client uses {node.name}", lambda e=expected: differs(holders(lab, addresses), e))
+    lab.expect("no established connection is cut", cut_among(held))
+
+
+@scenario("dead-owner-resets", "the connections of an owner that stays dead end, and those before it do not")
+def dead_owner_resets(lab):
+    lab.start()
+    survivor, second, first = lab.nodes
+    lab.keep_backends(survivor)
+    addresses = lab.create_load_balancer_on(first)
+    through_first = hold(lab, addresses)
+    for node in (first, survivor):
+        lab.cluster.cli("label", "node", node.name, "edge-")
+    expected = {address: {second.name} for address in addresses.values()}
+    lab.require("the move", lambda: differs(holders(lab, addresses), expected))
+    lab.select(survivor)
+    lab.wait_until_programmed("public")
+    through_second = hold(lab, addresses)
+    lab.cut(second)
+    lab.eventually(
+        "each connection through the dead owner is reset",
+        lambda: differs(sum("reset" in line for each in through_second for line in each.problems()), 8),
+        seconds=30,
+    )
+    lab.expect("the connections through the first owner go on", cut_among(through_first))
+
+
+@scenario("patience", "with the cluster's patience raised, a pause moves nothing", excluded=NOT_IN_IPVS)
+def patience(lab):
+    lab.start()
+    owner = lab.nodes[2]
+    addresses = lab.create_load_balancer_on(owner)
+    set_patience(lab, "8s")
+    # Agents get it with the answer to their next heartbeat.
+    time.sleep(6)
+    loads, held, before = lab.start_loads(lab.client, addresses), hold(lab, addresses), lab.placement()
+    with lab.paused(owner):
+        time.sleep(5)
+    lab.expect_no_failures("no new connection fails", *loads)
+    lab.expect("no established connection is cut", cut_among(held))
+    lab.expect("the addresses and the endpoints stay", differs(lab.placement(), before))
+    lab.cut(owner)
+    for address in addresses.values():
+        lab.expect_moved(f"{address} still leaves a dead owner", address, owner, seconds=20)
+
+
+@scenario("only-endpoint-pauses", "the host of a Service's only endpoint pauses")
+def only_endpoint_pauses(lab):
+    lab.start()
+    user, _, host = lab.nodes
+    lab.keep_backends(host)
+    service = lab.create_service("closing", annotations={"fairlead.io/close-on-unready": "true"})
+    lab.wait_until_programmed("closing")
+    addresses = [*lab.web.cluster_ip.values(), *service["spec"]["clusterIPs"]]
+    loads = [lab.start_load(user.host, address) for address in addresses]
+    held = [BusyConnections(user.host, address, SERVICE_PORT, 2) for address in addresses]
+    lab.move_leader(user)
+    with lab.paused(host):
+        lab.expect_endpoints("the host is found unreachable", [])
+        lab.expect("it stays in DNS", differs(lab.in_dns(user), {host.name}))
+        time.sleep(1)
+    lab.expect_endpoints("it is ready again", [host])
+    lab.expect_no_failures("every client waits, and none is refused", *loads)
+    lab.expect("no established connection is cut", cut_among(held))
+
+
+@scenario("flapping", "an address that keeps moving is reported", excluded=NOT_IN_IPVS)
+def flapping(lab):
+    lab.start()
+    addresses = lab.create_load_balancer_on(lab.nodes[2])
+    lab.start_loads(lab.client, addresses)
+    for _ in range(4):
+        owner = lab.owner(addresses[4])
+        with lab.paused(owner):
+            expect_taken_over(lab, addresses, owner)
+        expect_all_moved(lab, addresses, owner)
+        lab.expect_endpoints("the host's endpoint is ready again", lab.nodes)
+        lab.wait_until_programmed("public")
+    lab.expect_output("check reports it", ["has moved more than 3 times", PATIENCE], "check")

@@ -1,0 +1,101 @@
+"""Probes do not trip a backend's defences, and a backend's trouble moves no address when no move would help."""
+
+import re
+import time
+
+from deploy.harness.case import differs
+from deploy.harness.load import BusyConnections, Connection, Load, silent_connections
+from deploy.harness.network import FAMILIES
+from deploy.harness.objects import SERVICE_PORT
+from deploy.test.failover.lab import BACKEND_PORT, NOT_IN_IPVS, scenario
+
+IPTABLES = {4: "iptables", 6: "ip6tables"}
+SYNS = f"-i eth0 -p tcp --dport {BACKEND_PORT} --syn"
+
+
+def filter_syns(node, rule, families=FAMILIES):
+    """Adds a rule for the SYNs that other hosts send to the node's backend."""
+    for family in families:
+        node.host.run(IPTABLES[family], "-I", "INPUT", *SYNS.split(), *rule.split())
+
+
+def expect_nothing_silent(lab):
+    silent = [line for node in lab.nodes for line in silent_connections(node.backend)]
+    lab.expect("no probe completes a connection", silent)
+
+
+@scenario("idle-endpoints", "idle endpoints get at most one SYN per source in 30 s", excluded=NOT_IN_IPVS)
+def idle_endpoints(lab):
+    lab.start()
+    lab.create_pool()
+    lab.create_load_balancer()
+    lab.create_load_balancer("local", externalTrafficPolicy="Local")
+    lab.create_service("ports", type="NodePort")
+    lab.wait_until_programmed("ports")
+    for node in lab.nodes:
+        for source in lab.others(node):
+            for family in FAMILIES:
+                filter_syns(node, f"-s {source.ip[family]}", [family])
+    time.sleep(30)
+    for node in lab.nodes:
+        rules = "".join(node.host.run(f"{program}-save", "-c", "-t", "filter").stdout for program in IPTABLES.values())
+        counts = re.findall(rf"\[(\d+):\d+\] -A INPUT -s (\S+) .*--dport {BACKEND_PORT}", rules)
+        lab.expect(f"{node.name} counts each source", differs(len(counts), 4))
+        lab.expect(f"{node.name} gets few SYNs", [f"{n} from {source}" for n, source in counts if int(n) > 1])
+    expect_nothing_silent(lab)
+
+
+@scenario("ufw-limit", "ufw limits the connections to the only backend", excluded=NOT_IN_IPVS)
+def ufw_limit(lab):
+    guarded = lab.nodes[1]
+    guarded.host.shell(f"ufw default allow incoming; ufw limit {BACKEND_PORT}/tcp; ufw --force enable")
+    lab.start()
+    lab.keep_backends(guarded)
+    lab.create_pool()
+    lab.create_load_balancer()
+    lab.case.expect_exit("why exits 0", 0, "why", "web")
+    for _ in range(3):
+        time.sleep(10)
+        for node in lab.others(guarded):
+            for address in lab.web.cluster_ip.values():
+                lab.expect(f"{node.name} reaches {address}", lab.reach_problems(node.host, address))
+    refusals = 0
+    for _ in range(7):
+        try:
+            Connection(lab.client, guarded.ip[4], BACKEND_PORT)
+        except ConnectionRefusedError:
+            refusals += 1
+    lab.expect("the limit is in effect", differs(refusals, 2))
+
+
+@scenario("overload-local", "the same with externalTrafficPolicy Local", (), NOT_IN_IPVS, policy="Local", rate=30)
+@scenario("overload", "clients ask for 1.5 times what the backends accept", (), NOT_IN_IPVS, policy="Cluster", rate=90)
+def overload(lab, policy, rate):
+    lab.start()
+    addresses = lab.create_load_balancer_on(lab.nodes[2], externalTrafficPolicy=policy)
+    lab.create_load_balancer("unrelated")
+    held = BusyConnections(lab.client, addresses[4], SERVICE_PORT, 6)
+    before = [lab.placement(name) for name in ("public", "unrelated")]
+    for node in lab.nodes:
+        filter_syns(node, "-m hashlimit --hashlimit-above 20/second --hashlimit-name accepts -j DROP")
+    load = Load(lab.client, addresses[4], SERVICE_PORT, rate, timeout=4)
+    time.sleep(30)
+    load.stop()
+    lab.expect("the backends are overloaded", differs(any(attempt.error for attempt in load.attempts()), True))
+    lab.expect("nothing moves", differs([lab.placement(name) for name in ("public", "unrelated")], before))
+    lab.expect("no established connection is cut", held.stop())
+    expect_nothing_silent(lab)
+
+
+@scenario("allow-list", "the backends admit only the client's address", excluded=NOT_IN_IPVS)
+def allow_list(lab):
+    lab.start()
+    for node in lab.nodes:
+        for family in FAMILIES:
+            filter_syns(node, f"! -s {lab.client.ip[family]} -j DROP", [family])
+    addresses = lab.create_load_balancer_on(lab.nodes[2], externalTrafficPolicy="Local")
+    loads, before = lab.start_loads(lab.client, addresses), lab.placement()
+    time.sleep(25)
+    lab.expect_no_failures("no connection fails", *loads)
+    lab.expect("nothing moves", differs(lab.placement(), before))
+    expect_nothing_silent(lab)
