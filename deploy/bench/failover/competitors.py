@@ -61,6 +61,9 @@ class Keepalived:
         # It may still have the previous trial's master.
         testbed.client.run("ip", "neighbour", "flush", "to", "10.0.0.220/31")
 
+    def process(self, host: Host) -> Process:
+        return self._processes[host]
+
     def stop(self, *hosts: Host) -> None:
         """Stops it in order, on `hosts` or wherever it still runs."""
         self._lab.stop(*(self._processes.pop(host) for host in hosts or list(self._processes)))

@@ -10,12 +10,15 @@ from functools import partial
 from deploy.bench.failover.competitors import Keepalived, haproxy
 from deploy.bench.failover.testbed import CLUSTER_IP, PUBLIC_IP, Target, Testbed
 from deploy.bench.lib.figures import FAIRLEAD, Figure, Figures
-from deploy.harness.load import Attempt
+from deploy.harness.load import Attempt, BusyConnections
 
 # A healthy connection takes a millisecond, and the quickest retry of any program comes after 300 ms.
 RETRY_SECONDS = 0.2
 # Long enough for the slowest program to recover.
 LINK_SECONDS, KILL_SECONDS, OWNER_SECONDS, MOVE_SECONDS = 14, 8, 7, 3
+PAUSES = (0.5, 1, 3)
+# Connections that are open through each program during a pause.
+HELD = 10
 
 Results = dict[str, list[Attempt]]
 
@@ -119,6 +122,24 @@ def owner_dies(testbed: Testbed, figures: Figures, leads: bool) -> None:
     testbed.wait_until_healthy()
 
 
+def owner_pauses(testbed: Testbed, figures: Figures) -> None:
+    for seconds in PAUSES:
+        owner = testbed.owner()
+        keepalived = Keepalived(testbed, owner)
+        targets = {FAIRLEAD: Target(testbed.client, PUBLIC_IP, 80)} | keepalived.targets
+        held = {name: BusyConnections(to.client, to.address, to.port, HELD) for name, to in targets.items()}
+        with testbed.load(targets) as results:
+            end = random_moment() + seconds + MOVE_SECONDS
+            testbed.pause(owner, seconds, keepalived.process(owner))
+            sleep_until(end)
+        cut: dict[str, float] = {name: len(connections.stop()) for name, connections in held.items()}
+        keepalived.stop()
+        event = f"address owner pauses for {seconds} s"
+        figures.add(Figure(event, f"connections cut, of {HELD}", 0, at_most=0), cut)
+        figures.add(Figure(event, "gap (s)"), gap(results, end))
+        testbed.wait_until_healthy()
+
+
 def planned_move(testbed: Testbed, figures: Figures) -> None:
     owner = testbed.owner()
     keepalived = Keepalived(testbed, owner)
@@ -141,5 +162,6 @@ TRIALS: dict[str, Callable[[Testbed, Figures], None]] = {
     "kill": process_killed,
     "owner": partial(owner_dies, leads=False),
     "owner-leader": partial(owner_dies, leads=True),
+    "pause": owner_pauses,
     "move": planned_move,
 }

@@ -86,6 +86,17 @@ class Testbed:
     def set_link(self, host: Host, up: bool) -> None:
         self.lab.switch.set_links([host], up)
 
+    def pause(self, host: Host, seconds: float, *others: Process) -> None:
+        """Stops a host as a hypervisor does: nothing runs, and no frame passes, but its link stays up."""
+        processes = [self.agents[host], self.cluster.servers[self.hosts.index(host)], self.backends[host], *others]
+        self.lab.switch.set_attached(host, False)
+        for process in processes:
+            process.freeze()
+        time.sleep(seconds)
+        self.lab.switch.set_attached(host, True)
+        for process in processes:
+            process.resume()
+
     def others(self, host: Host) -> list[Host]:
         return [other for other in self.hosts if other != host]
 
