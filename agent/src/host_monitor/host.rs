@@ -145,6 +145,11 @@ impl Host {
         matches!(self.state, State::Responding { .. })
     }
 
+    /// Returns whether it responds, and no reply is overdue.
+    pub(super) fn is_on_time(&self, now: Duration) -> bool {
+        self.is_responding() && self.waited(now) < self.rtt
+    }
+
     /// Returns whether it used to respond and no longer does.
     pub(super) fn is_silent(&self) -> bool {
         matches!(self.state, State::Silent { .. })

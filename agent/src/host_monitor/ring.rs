@@ -22,6 +22,10 @@ const WATCHED: usize = 2;
 const MAX_SUCCESSORS: usize = crate::server_link::MAX_SUSPICIONS;
 /// After a run of at least [`WATCHED`] failed hosts, this many times as many are probed at once.
 const LOOKAHEAD: usize = 6;
+/// Interval between probes to the nearest successor, while its replies are on time.
+const CALM_INTERVAL: Duration = Duration::from_millis(200);
+/// The same for the second, which the nearest watches too. It gets the full rate as soon as a reply of either is late.
+const CALM_SECOND_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of hosts that are being connected to.
 const MAX_CONNECTIONS: usize = 16;
 
@@ -119,6 +123,7 @@ impl Ring {
         let mut connecting = self.count(Host::is_connecting);
         let mut range = WatchedRange::default();
         let mut has_surveyed = false;
+        let mut is_calm = true;
 
         for (position, Entry { successor, host }) in self.entries.iter_mut().enumerate() {
             let has_recovered = host.receive(replies, successor.primary, now);
@@ -144,7 +149,12 @@ impl Ring {
                 range.add(host, now);
             }
 
-            let interval = host.interval(now, position);
+            is_calm &= host.is_on_time(now);
+            let interval = match position {
+                0 if is_calm => CALM_INTERVAL,
+                1 if is_calm => CALM_SECOND_INTERVAL,
+                _ => host.interval(now, position),
+            };
             tick.delay = tick.delay.min(interval);
             if !host.is_probe_due(now, interval) {
                 continue;
@@ -318,8 +328,8 @@ mod tests {
             assert!(network.run(SECOND, |_, _| LAN).probes.values().sum::<usize>() <= 30);
             network.run(SECOND * 9, |_, _| LAN);
             let observed = network.run(SECOND * 120, |_, _| LAN);
-            assert_eq!([1, 2].map(|index| observed.probes[&address(index)]), [1_200; 2]);
-            assert!(observed.probes.values().sum::<usize>() <= 2_400 + MAX_SUCCESSORS);
+            assert_eq!([1, 2].map(|index| observed.probes[&address(index)]), [600, 240]);
+            assert!(observed.probes.values().sum::<usize>() <= 840 + MAX_SUCCESSORS);
             assert!(observed.suspicions.is_empty());
         }
     }
@@ -341,7 +351,7 @@ mod tests {
 
         assert_eq!(network.run(SECOND * 2, |_, _| LAN).recovered, ["n001"]);
         assert!(network.ring.silent_addresses().is_empty());
-        assert_eq!(network.run(SECOND, |_, _| LAN).probes, [(address(1), 10), (address(2), 10)].into());
+        assert_eq!(network.run(SECOND, |_, _| LAN).probes, [(address(1), 5), (address(2), 2)].into());
     }
 
     #[test]
@@ -358,7 +368,7 @@ mod tests {
         network.run(SECOND, |_, _| LAN);
         assert!(network.run(SECOND * 10, |_, _| Some(Duration::from_millis(210))).suspicions.is_empty());
         let (after, suspicion) = &network.run(SECOND, |_, _| None).suspicions[0];
-        assert!(suspicion.rtt >= Duration::from_millis(210) && *after <= SECOND / 2, "{after:?} {suspicion:?}");
+        assert!(suspicion.rtt >= Duration::from_millis(210) && *after <= SECOND * 2 / 3, "{after:?} {suspicion:?}");
     }
 
     #[test]

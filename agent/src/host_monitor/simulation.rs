@@ -137,8 +137,8 @@ fn every_dead_host_and_no_other_is_suspected_in_time() {
         let limit = Duration::from_millis(match (are_new, has_firewall) {
             (true, _) => 1_900,
             (false, true) if hosts.iter().any(hides_closed_port) => 36_000,
-            (false, true) => 4_800,
-            (false, false) => 700,
+            (false, true) => 4_900,
+            (false, false) => 800,
         });
         for own in watchers {
             let start = Duration::from_millis(random.random_range(0..100));
