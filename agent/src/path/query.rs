@@ -2,9 +2,9 @@
 //!
 //! Queries share their running and recent tests, so that many callers cost no more probes than one.
 //!
-//! A path first gets a *light* test: dry probes, one real probe, and one SYN straight to each endpoint. What reaches an
-//! endpoint and passes is not repeated for 30 s. Only a sign of failure leads to the *thorough* test, a burst of probes
-//! that are treated like clients.
+//! A path first gets a *light* test: dry probes, one SYN straight to each endpoint, and one real probe through each
+//! node from one of its observers. What reaches an endpoint and passes is not repeated for 30 s. Only a sign of failure
+//! leads to the *thorough* test, a burst of probes that are treated like clients.
 
 use super::endpoints::{BUDGET_PERIOD, Size};
 use super::full_size;

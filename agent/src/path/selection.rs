@@ -108,9 +108,18 @@ fn paths_of(prober: &Prober, name: &NamespacedName, peers: &[String]) -> Vec<Tar
     }
 
     let this_node = &prober.facts.node_name;
+    let next_node = peers.first();
     let peers: BTreeSet<&String> = peers.iter().filter(|peer| *peer != this_node).take(MAX_PEERS).collect();
     for &peer in &peers {
-        paths.extend(paths_in_scope(prober, name, &Scope::Peer(peer.clone())));
+        for mut path in paths_in_scope(prober, name, &Scope::Peer(peer.clone())) {
+            // Endpoints see the peer as the source of all observers' probes, and may limit the rate of each source.
+            if let Ok(plan) = &mut path.plan
+                && path.key.kind == PathKind::NodePort
+            {
+                plan.gets_real_probe &= Some(peer) == next_node;
+            }
+            paths.push(path);
+        }
     }
 
     // The nodes that have an owner as their peer may be on another segment, but its successors are not.

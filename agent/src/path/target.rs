@@ -338,7 +338,9 @@ impl Lister<'_> {
             are_sticky: port.affinity_seconds.is_some(),
         };
         let keeps_source = !is_internal && port.external_local;
-        Ok(Plan { segment: None, source_ranges, controls, backends, keeps_source, gets_real_probe: true })
+        // The SYNs that go straight to the endpoints take the same way as this node's own connections.
+        let gets_real_probe = !is_internal;
+        Ok(Plan { segment: None, source_ranges, controls, backends, keeps_source, gets_real_probe })
     }
 
     fn push(&mut self, kind: PathKind, address: SocketAddr, plan: Result<Plan, Obstacle>) {
