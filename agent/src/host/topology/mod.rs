@@ -12,7 +12,7 @@ mod survey;
 
 pub(super) use probe::Prober;
 
-use crate::kernel::linux::{RouteSocket, in_namespace};
+use crate::kernel::linux::{RouteSocket, in_namespace, sysctl};
 use crate::kernel::network::Network;
 use crate::kernel::snapshot::Link;
 use crate::plan::{Family, NodeFacts};
@@ -110,7 +110,11 @@ impl Tracker {
     ) {
         self.read_new_links(network);
         learned.return_paths = self.return_paths.borrow_and_update().clone();
-        let survey = Survey::new(network, &self.links, advertised, &peers.all, &learned.pod_interfaces);
+        let mut survey = Survey::new(network, &self.links, advertised, &peers.all, &learned.pod_interfaces);
+        if network.interfaces.values().any(|interface| interface.is_bridge) {
+            survey.bridge_netfilter =
+                in_namespace(self.namespace.as_deref(), read_bridge_netfilter).unwrap_or_default();
+        }
         facts.host.set_topology(survey.topology(&learned.return_paths));
 
         let mut probes = Vec::new();
@@ -139,4 +143,10 @@ impl Tracker {
             self.links = links;
         }
     }
+}
+
+/// Returns the families in which `br_netfilter` is on for all bridges.
+fn read_bridge_netfilter() -> Vec<Family> {
+    let settings = [(Family::V4, "bridge/bridge-nf-call-iptables"), (Family::V6, "bridge/bridge-nf-call-ip6tables")];
+    settings.into_iter().filter(|(_, path)| sysctl::is_on(path)).map(|(family, _)| family).collect()
 }

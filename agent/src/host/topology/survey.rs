@@ -2,7 +2,7 @@
 
 use crate::host::local_networks::is_engine_bridge_name;
 use crate::host::topology::probe::{Probe, ReturnPaths};
-use crate::kernel::network::{Address, Network, Route};
+use crate::kernel::network::{Address, Interface, Network, Route};
 use crate::kernel::snapshot::{Link, is_link_local};
 use crate::plan::{Family, Topology};
 use ipnet::IpNet;
@@ -28,6 +28,8 @@ pub(super) struct Survey<'a> {
     lengths: BTreeSet<u8>,
     /// The interfaces that have one of the node's advertised addresses, or lead to another node.
     cluster_interfaces: BTreeSet<u32>,
+    /// The families in which `br_netfilter` is on for all bridges.
+    pub(super) bridge_netfilter: Vec<Family>,
 }
 
 impl<'a> Survey<'a> {
@@ -40,7 +42,15 @@ impl<'a> Survey<'a> {
     ) -> Self {
         let routes = preferred_routes(network);
         let lengths = routes.keys().map(IpNet::prefix_len).collect();
-        let mut survey = Self { network, links, pod_interfaces, routes, lengths, cluster_interfaces: BTreeSet::new() };
+        let mut survey = Self {
+            network,
+            links,
+            pod_interfaces,
+            routes,
+            lengths,
+            cluster_interfaces: BTreeSet::new(),
+            bridge_netfilter: Vec::new(),
+        };
 
         let mut interfaces: BTreeSet<u32> =
             advertised.iter().filter_map(|ip| network.address(*ip)).map(|own| own.interface).collect();
@@ -163,11 +173,23 @@ impl<'a> Survey<'a> {
         (!self.leads_to_pods(own)).then_some(own)
     }
 
+    /// Whether an interface is a bridge with an uplink and guests, whose frames pass the host's rules. The guests get
+    /// their replies without masquerading, and no rule can tell them from the other machines of their network.
+    fn translates_for_guests(&self, interface: u32, family: Family) -> bool {
+        let interfaces = self.network.interfaces.iter();
+        let is_port = |other: &Interface| other.port.is_some_and(|port| port.bridge == interface);
+        let ports: Vec<u32> = interfaces.filter(|(_, other)| is_port(other)).map(|(index, _)| *index).collect();
+        let has_guest = ports.iter().any(|port| matches!(self.kind(*port), Some("veth" | "tun")));
+        let position = usize::from(family == Family::V6);
+        let has_own_option = self.links.get(&interface).is_some_and(|link| link.calls_netfilter[position]);
+        ports.len() > 1 && has_guest && (has_own_option || self.bridge_netfilter.contains(&family))
+    }
+
     /// Whether the networks of an interface are behind the host. Unless a probe says otherwise, all are that lead
     /// neither to the cluster nor to a default gateway, so that their clients keep their addresses.
     fn is_behind(&self, interface: u32, family: Family, return_paths: &ReturnPaths) -> bool {
         if self.cluster_interfaces.contains(&interface) {
-            return false;
+            return self.translates_for_guests(interface, family);
         }
         let measured = self.probe_source(interface, family).and_then(|own| return_paths.get(&own.net.addr()));
         measured.copied().unwrap_or_else(|| !self.is_uplink(interface))
