@@ -179,6 +179,7 @@ impl Announcer {
         let mut host = options.conditions.subscribe();
         // A condition may have begun to fail before this task ran.
         host.mark_changed();
+        let mut blocked_internally = options.conditions.blocked_only_internally();
         let mut connected = self.context.link.connected();
         let mut confirmation: Option<Confirmation> = None;
         let mut timer = Timer::new();
@@ -218,6 +219,9 @@ impl Announcer {
                     self.check_at = Some(now());
                 }
                 Ok(()) = host.changed() => {
+                    self.conditions_at.get_or_insert(now() + CONDITION_DELAY);
+                }
+                Ok(()) = blocked_internally.changed() => {
                     self.conditions_at.get_or_insert(now() + CONDITION_DELAY);
                 }
                 Ok(()) = options.failing_locally.changed() => {
@@ -401,6 +405,7 @@ impl Announcer {
     fn read_conditions(&mut self, host: &watch::Receiver<HostReport>) {
         if self.conditions_at.is_some_and(|at| at <= now()) {
             self.conditions_at = None;
+            self.faults.blocked_only_internally = self.outputs.conditions.blocked_only_internally().borrow().clone();
             self.faults.conditions = failing_conditions(&host.borrow());
             self.publish_unserved();
         }

@@ -75,6 +75,7 @@ impl Rules {
             // The agent restores this setting when it enables forwarding, so it shows what the administrator chose.
             is_ipv6_router: sysctl::is_on("ipv6/conf/default/forwarding"),
             is_loose: sysctl::read("netfilter/nf_conntrack_tcp_loose") != Some(0),
+            is_liberal: sysctl::is_on("netfilter/nf_conntrack_tcp_be_liberal"),
         };
         let mut result = Ok(());
         for family in filter_rules::FAMILIES {

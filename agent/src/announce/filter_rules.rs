@@ -51,6 +51,8 @@ pub struct Settings {
     pub is_ipv6_router: bool,
     /// Whether conntrack picks up connections midstream.
     pub is_loose: bool,
+    /// Whether it accepts segments outside the window.
+    pub is_liberal: bool,
 }
 
 impl Inputs {
@@ -67,7 +69,10 @@ impl Inputs {
 
     /// Returns the handoffs of a family, if it has any.
     pub fn handoff_rules(&self, family: Family, settings: Settings) -> Option<HandoffRules> {
-        HandoffRules::new(&self.handoffs, family, settings.is_loose)
+        // A segment is invalid if it continues a handshake that the client began through the former holder and repeated
+        // here. But a strict conntrack also calls some segments of its own connections invalid, which must not be reset.
+        let passes_invalid = settings.is_liberal || !settings.is_loose;
+        HandoffRules::new(&self.handoffs, family, passes_invalid)
     }
 
     /// Returns whether a move of an address would call for the table of this family.

@@ -4,17 +4,22 @@
 //! Ethernet address, and the original is dropped before NAT. The former holder still has the connection's state, and
 //! replies to the client directly. ICMP errors for path MTU discovery go the same way.
 //!
+//! An address often moves because its holder has stopped forwarding. That node then resets a connection whose segments
+//! have got stuck in it for [`DEAD_AFTER`], because its client would otherwise wait for minutes.
+//!
 //! The kernel lowers the copy's TTL but does not test it. The rules do, so that a packet cannot circle for ever between
 //! two nodes whose views differ.
 
+use crate::announce::standby::DEAD_AFTER;
 use crate::kernel::catalog::HANDOFF_CHAIN;
-use crate::kernel::keeper::{Chain, Jump, Position, Table, TableChain, needs_no_escaping};
+use crate::kernel::keeper::{Chain, Jump, Position, Set, Table, TableChain, needs_no_escaping};
 use crate::plan::Family;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 /// After conntrack, and before any data plane.
 const BEFORE_DATA_PLANE: i32 = -160;
+const AFTER_FIREWALLS: i32 = 30_000;
 /// The TTL of a segment that is returned to the latest holder, by which it is recognized if it comes back. It is enough
 /// for all holders and the way to an endpoint, and less than that of a client's packet.
 const RETURNED_TTL: u8 = 16;
@@ -25,6 +30,8 @@ pub struct Handoff {
     /// The name of the interface.
     pub interface: String,
     pub action: Action,
+    /// Whether the address has left this node.
+    pub is_former_holder: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -42,19 +49,19 @@ pub enum Action {
 pub struct HandoffRules {
     family: Family,
     handoffs: Vec<(IpAddr, Handoff)>,
-    /// Whether conntrack picks up connections midstream: `nf_conntrack_tcp_loose`.
-    is_loose: bool,
+    /// Whether every invalid segment is passed on, and not only a FIN or an RST.
+    passes_invalid: bool,
 }
 
 impl HandoffRules {
     /// Selects the handoffs of `family` that a rule can express. Returns `None` if there are none.
-    pub fn new(all: &BTreeMap<IpAddr, Vec<Handoff>>, family: Family, is_loose: bool) -> Option<Self> {
+    pub fn new(all: &BTreeMap<IpAddr, Vec<Handoff>>, family: Family, passes_invalid: bool) -> Option<Self> {
         let mut handoffs = Vec::new();
         for (ip, of_address) in all.iter().filter(|(ip, _)| Family::from_ip(**ip) == family) {
             let expressible = of_address.iter().filter(|handoff| needs_no_escaping(&handoff.interface));
             handoffs.extend(expressible.map(|handoff| (*ip, handoff.clone())));
         }
-        if handoffs.is_empty() { None } else { Some(Self { family, handoffs, is_loose }) }
+        if handoffs.is_empty() { None } else { Some(Self { family, handoffs, passes_invalid }) }
     }
 
     /// Returns the table of this family.
@@ -65,7 +72,7 @@ impl HandoffRules {
         let too_big = if is_ipv4 { "icmp type destination-unreachable" } else { "icmpv6 type packet-too-big" };
 
         let mut handoff = Vec::new();
-        for (address, Handoff { interface, action }) in &self.handoffs {
+        for (address, Handoff { interface, action, .. }) in &self.handoffs {
             let matches = format!("{ip} daddr {address} iifname \"{interface}\"");
             let send_to = |node| format!("dup to {node} device \"{interface}\" drop");
             let reset = format!("{matches} meta l4proto tcp reject with tcp reset");
@@ -80,18 +87,66 @@ impl HandoffRules {
             }
         }
         // Conntrack calls a segment of an unknown connection new if it picks it up, which it never does for a FIN or
-        // an RST. Other invalid segments belong to a known connection, which must not be reset for them.
-        let unknown = if self.is_loose { "new" } else { "new,invalid" };
-        let prerouting = vec![
+        // an RST.
+        let unknown = if self.passes_invalid { "new,invalid" } else { "new" };
+        let mut prerouting = vec![
             format!("ct state {unknown} tcp flags & syn == 0 goto handoff"),
             "ct state invalid tcp flags & (fin | rst) != 0 goto handoff".to_owned(),
             format!("ct state invalid {too_big} goto handoff"),
         ];
-        let chains = vec![
-            TableChain::regular("handoff", handoff),
-            TableChain::base("prerouting", "filter hook prerouting", BEFORE_DATA_PLANE, prerouting),
+        let mut table = Table::default();
+        if let Some(stuck) = self.stuck_connections() {
+            table = stuck;
+            prerouting.push(format!("ct state established {ip} daddr @former goto arriving"));
+        }
+        table.chains.push(TableChain::regular("handoff", handoff));
+        table.chains.push(TableChain::base("prerouting", "filter hook prerouting", BEFORE_DATA_PLANE, prerouting));
+        table
+    }
+
+    /// Returns the sets and chains with which a former holder resets stuck connections, or `None` if this node is none.
+    ///
+    /// A segment marks its connection as `stuck` on arrival, and removes the mark when it is delivered or sent on.
+    /// Doing so for every segment would be slow, so none is marked while its connection is known to be `passing`.
+    fn stuck_connections(&self) -> Option<Table> {
+        let left = self.handoffs.iter().filter(|(_, handoff)| handoff.is_former_holder);
+        let former: BTreeSet<IpAddr> = left.map(|(address, _)| *address).collect();
+        if former.is_empty() {
+            return None;
+        }
+        let is_ipv4 = self.family == Family::V4;
+        let ip = if is_ipv4 { "ip" } else { "ip6" };
+        let address_type = if is_ipv4 { "ipv4_addr" } else { "ipv6_addr" };
+        let connections = |name, seconds| {
+            let key = format!("type {address_type} . inet_service;");
+            Set::dynamic(name, &format!("{key} size 65535; flags dynamic,timeout; timeout {seconds}s;"))
+        };
+        let sets = vec![
+            Set::new("former", &format!("type {address_type};"), former),
+            connections("passing", 1),
+            connections("just-stuck", DEAD_AFTER.as_secs()),
+            // A client repeats a segment after less than that.
+            connections("stuck", 180),
         ];
-        Table { sets: Vec::new(), chains }
+
+        let client = format!("ct original {ip} saddr . ct original proto-src");
+        let arriving = vec![
+            format!("meta l4proto tcp {client} @passing accept"),
+            format!(
+                "meta l4proto tcp {client} != @stuck update @just-stuck {{ {client} }} add @stuck {{ {client} }} accept"
+            ),
+            format!("meta l4proto tcp {client} @stuck {client} != @just-stuck reject with tcp reset"),
+        ];
+        let leaving = vec![
+            format!("meta l4proto tcp delete @stuck {{ {client} }}"),
+            format!("meta l4proto tcp update @passing {{ {client} }}"),
+        ];
+        let mut chains = vec![TableChain::regular("arriving", arriving), TableChain::regular("leaving", leaving)];
+        for hook in ["input", "postrouting"] {
+            let rules = vec![format!("ct direction original ct original {ip} daddr @former goto leaving")];
+            chains.push(TableChain::base(hook, &format!("filter hook {hook}"), AFTER_FIREWALLS, rules));
+        }
+        Some(Table { sets, chains })
     }
 
     /// Returns the same rules as an iptables chain in the `mangle` table, or `None` if it would be empty. That table
@@ -104,7 +159,7 @@ impl HandoffRules {
             Family::V6 => "-p icmpv6 --icmpv6-type packet-too-big",
         };
         let mut passing = Vec::new();
-        for (address, Handoff { interface, action }) in &self.handoffs {
+        for (address, Handoff { interface, action, .. }) in &self.handoffs {
             let Action::PassTo(node) = action else { continue };
             for packets in ["-p tcp --tcp-flags SYN NONE", too_big] {
                 let matches = format!("-d {address} -i {interface} {packets}");
@@ -117,7 +172,7 @@ impl HandoffRules {
             return None;
         }
         let mut rules = vec!["-m conntrack ! --ctstate NEW,INVALID -j RETURN".to_owned()];
-        if self.is_loose {
+        if !self.passes_invalid {
             rules.push("-p tcp --tcp-flags FIN,RST NONE -m conntrack --ctstate INVALID -j RETURN".to_owned());
         }
         rules.push(format!("{expiring} -j RETURN"));

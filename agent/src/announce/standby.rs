@@ -29,7 +29,7 @@ const BACKGROUND_INTERVAL: Duration = Duration::from_secs(1);
 const BACKGROUND_INTERVAL_PER_HOST: Duration = Duration::from_millis(200);
 /// A former holder counts as dead after this much silence, and its connections are reset. That outlasts the pause of a
 /// virtual machine for a snapshot or a migration.
-const DEAD_AFTER: Duration = Duration::from_secs(5);
+pub const DEAD_AFTER: Duration = Duration::from_secs(5);
 
 /// The addresses of the cluster's other hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

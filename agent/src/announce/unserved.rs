@@ -3,6 +3,7 @@
 use crate::announce::assignments::{Assigned, Assignments};
 use crate::announce::interfaces::Interfaces;
 use crate::announce::segment::SegmentId;
+use crate::host::conditions::FIREWALL;
 use fairlead_proto::model::host::affects;
 use fairlead_proto::v1::{AddressAssignment, HostCondition, HostConditionState, HostReport};
 use fairlead_proto::view::NamespacedName;
@@ -10,7 +11,7 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 /// The conditions that keep a node from serving an address.
-const BLOCKING: [&str; 2] = ["FirewallAllowsServices", "ForwardingEnabled"];
+const BLOCKING: [&str; 2] = [FIREWALL, "ForwardingEnabled"];
 /// This one counts only for Routed addresses. The path of a Layer2 address is tested itself, by its successors.
 const PATH: &str = "ServicePathAvailable";
 
@@ -19,6 +20,8 @@ const PATH: &str = "ServicePathAvailable";
 pub struct Faults {
     /// The failing conditions that concern addresses.
     pub conditions: Vec<HostCondition>,
+    /// The Services for which the firewall's condition does not count, because it lets their external clients pass.
+    pub blocked_only_internally: BTreeSet<String>,
     /// The Services whose endpoints on this node are all failing.
     pub failing_locally: BTreeSet<NamespacedName>,
     /// The segments on which no neighbor responds.
@@ -90,7 +93,8 @@ impl Faults {
     fn blocks(&self, service: &str, assignment: &AddressAssignment) -> bool {
         self.conditions.iter().any(|condition| {
             let applies = assignment.routed || condition.r#type != PATH;
-            applies && affects(condition, service)
+            let is_internal = condition.r#type == FIREWALL && self.blocked_only_internally.contains(service);
+            applies && !is_internal && affects(condition, service)
         })
     }
 }

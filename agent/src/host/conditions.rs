@@ -40,27 +40,43 @@ pub fn is_examined(report: &HostReport) -> bool {
 
 /// Publishes conditions. Clones share one report.
 #[derive(Clone, Default)]
-pub struct Reporter(watch::Sender<HostReport>);
+pub struct Reporter {
+    report: watch::Sender<HostReport>,
+    /// See [`Self::blocked_only_internally`].
+    blocked_only_internally: watch::Sender<BTreeSet<String>>,
+}
 
 impl Reporter {
     /// Returns a receiver that is notified of each change to the report.
     #[must_use]
     pub fn subscribe(&self) -> watch::Receiver<HostReport> {
-        self.0.subscribe()
+        self.report.subscribe()
     }
 
     /// Replaces the conditions of these types, and logs those that changed.
     pub fn set_conditions(&self, conditions: Vec<HostCondition>) {
-        self.0.send_if_modified(|report| replace(report, conditions));
+        self.report.send_if_modified(|report| replace(report, conditions));
     }
 
     pub(crate) fn set_pod_network(&self, new: PodNetworkReport) {
-        self.0.send_if_modified(|report| report.pod_network.replace(new.clone()) != Some(new));
+        self.report.send_if_modified(|report| report.pod_network.replace(new.clone()) != Some(new));
+    }
+
+    /// Returns the Services that the firewall's condition names only because of traffic between nodes or pods. That
+    /// fails whichever node has their LoadBalancer addresses.
+    pub(crate) fn blocked_only_internally(&self) -> watch::Receiver<BTreeSet<String>> {
+        self.blocked_only_internally.subscribe()
+    }
+
+    pub(crate) fn set_blocked_only_internally(&self, services: BTreeSet<String>) {
+        if *self.blocked_only_internally.borrow() != services {
+            self.blocked_only_internally.send_replace(services);
+        }
     }
 
     /// Removes the condition of this type.
     pub(crate) fn remove_condition(&self, name: &str) {
-        self.0.send_if_modified(|report| {
+        self.report.send_if_modified(|report| {
             let count = report.conditions.len();
             report.conditions.retain(|condition| condition.r#type != name);
             report.conditions.len() != count
@@ -71,7 +87,7 @@ impl Reporter {
     pub fn set_all(&self, conditions: Vec<HostCondition>, overlaps: &[Overlap], addresses: &[IpAddr]) {
         let overlaps: Vec<_> = overlaps.iter().take(MAX_OVERLAPS).map(Into::into).collect();
         let addresses: Vec<_> = addresses.iter().take(MAX_ADDRESSES).map(ToString::to_string).collect();
-        self.0.send_if_modified(|report| {
+        self.report.send_if_modified(|report| {
             let changed = report.overlaps != overlaps || report.addresses != addresses;
             (report.overlaps, report.addresses) = (overlaps, addresses);
             replace(report, conditions) || changed

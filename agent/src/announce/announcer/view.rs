@@ -72,6 +72,8 @@ impl Announcer {
             self.has_view = true;
             // The check removes what an earlier run has left, and this view does not call for.
             self.check_at = Some(now());
+            // Otherwise the first filter would remove the handoffs that an earlier run has left.
+            self.responder.refresh(now());
         }
         // Not waiting for the data plane: in IPVS mode the kernel answers ARP as soon as that has added its route.
         if is_first || changes.ports {
@@ -124,6 +126,7 @@ impl Announcer {
         }
         if needs_rules {
             self.pending.insert(ip, pending);
+            self.responder.prepare(ip, assignment);
         }
         if is_assigned {
             self.assigned.insert(ip);

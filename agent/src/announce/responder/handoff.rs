@@ -58,6 +58,12 @@ impl Responder {
         &self.handoffs.wanted
     }
 
+    /// Plans the handoffs of an address whose assignment waits for the data plane. After a restart of the agent, they are
+    /// still in use.
+    pub fn prepare(&mut self, ip: IpAddr, assignment: Option<&AddressAssignment>) {
+        self.follow_history(ip, assignment);
+    }
+
     /// Takes the handoffs that are in the kernel, or could not be written.
     pub fn set_installed_handoffs(&mut self, installed: BTreeMap<IpAddr, Vec<Handoff>>) {
         let Handoffs { wanted, missing_since, .. } = &mut self.handoffs;
@@ -98,6 +104,7 @@ impl Responder {
         let mut former_holders = BTreeSet::new();
         for (ip, tracked) in &self.handoffs.addresses {
             let Some(place) = self.place(*ip, &tracked.history) else { continue };
+            let is_former_holder = place.latest.is_some();
             let mut handoffs = Vec::new();
             // A segment keeps `ip` as its destination, so it can only go to a neighbor on the network that it came from.
             for attachment in self.interfaces.select(*ip, &tracked.names) {
@@ -106,7 +113,7 @@ impl Responder {
                 if let Some(action) = self.action(&place, segment)
                     && let Some(interface) = self.interfaces.name(attachment.index)
                 {
-                    handoffs.push(Handoff { interface: interface.to_owned(), action });
+                    handoffs.push(Handoff { interface: interface.to_owned(), action, is_former_holder });
                 }
             }
             if !handoffs.is_empty() {

@@ -172,7 +172,7 @@ impl Responder {
     }
 
     /// Derives the handoffs and the work of `standby` from the addresses, if they or the neighbors have changed.
-    fn refresh(&mut self, now: Duration) {
+    pub fn refresh(&mut self, now: Duration) {
         let mut isolated = BTreeSet::new();
         for (id, segment) in self.standby.segments() {
             if segment.is_isolated(now) {

@@ -224,7 +224,18 @@ impl Firewall {
             has_changed
         });
 
-        let evaluate = move || probes::condition(&samples, &rules.all, &rules.native, is_partial);
+        let reporter = self.reporter.clone();
+        let evaluate = move || {
+            let condition = probes::condition(&samples, &rules.all, &rules.native, is_partial);
+            if condition.state() == HostConditionState::Failing {
+                reporter.set_blocked_only_internally(probes::blocked_only_internally(
+                    &samples,
+                    &rules.all,
+                    &rules.native,
+                ));
+            }
+            condition
+        };
         let condition = spawn_blocking(evaluate).await.map_err(|error| error.to_string())?;
         self.reporter.set_conditions(vec![condition]);
         Ok(())

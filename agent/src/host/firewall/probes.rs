@@ -42,6 +42,18 @@ pub struct Probe {
     is_between_pods: bool,
 }
 
+impl Probe {
+    fn blocker(&self, all: &Ruleset, native: &Ruleset) -> Option<Blocker> {
+        let rules = if self.native_only { native } else { all };
+        rules.blocker(self.hook, &self.packet)
+    }
+
+    /// Returns whether the packet comes from another node or a pod. Only those have a known source.
+    fn is_internal(&self) -> bool {
+        self.is_between_pods || self.packet.source.is_some()
+    }
+}
+
 /// The endpoints at an address of this host that no container engine accounts for.
 #[must_use]
 pub fn unmapped_endpoints(usage: &Usage, context: &Context) -> BTreeSet<Target> {
@@ -220,8 +232,8 @@ impl Context {
 /// Evaluates the probes and returns the firewall condition. `is_partial` is set if some Services have no probes.
 #[must_use]
 pub fn condition(probes: &[Probe], all: &Ruleset, native: &Ruleset, is_partial: bool) -> HostCondition {
-    let blocker = |probe: &Probe| if probe.native_only { native } else { all }.blocker(probe.hook, &probe.packet);
-    let blocked: Vec<(&Probe, Blocker)> = probes.iter().filter_map(|probe| Some((probe, blocker(probe)?))).collect();
+    let blocked: Vec<(&Probe, Blocker)> =
+        probes.iter().filter_map(|probe| Some((probe, probe.blocker(all, native)?))).collect();
     let Some((first, Blocker { rule, .. })) = blocked.first() else {
         let message = "no rule of the host's firewall is known to block Service traffic";
         return conditions::without_fix(FIREWALL, HostConditionState::Ok, "NotBlocked", message);
@@ -237,6 +249,15 @@ pub fn condition(probes: &[Probe], all: &Ruleset, native: &Ruleset, is_partial: 
         return failing;
     }
     conditions::affecting(failing, blocked.iter().map(|(probe, _)| &probe.service).collect::<BTreeSet<_>>())
+}
+
+/// Returns the Services of which the firewall blocks nothing but traffic from other nodes or between pods.
+pub(super) fn blocked_only_internally(probes: &[Probe], all: &Ruleset, native: &Ruleset) -> BTreeSet<String> {
+    let blocked = |is_internal: bool| -> BTreeSet<&NamespacedName> {
+        let of_kind = probes.iter().filter(|probe| probe.is_internal() == is_internal);
+        of_kind.filter(|probe| probe.blocker(all, native).is_some()).map(|probe| &probe.service).collect()
+    };
+    blocked(true).difference(&blocked(false)).map(ToString::to_string).collect()
 }
 
 /// As many distinct fixes as fit into a condition, as one command line.

@@ -4,19 +4,30 @@ import time
 
 from deploy.harness.case import differs
 from deploy.harness.load import BusyConnections
+from deploy.harness.network import FAMILIES
 from deploy.harness.objects import SERVICE_PORT
 from deploy.test.failover.lab import NOT_IN_IPVS, scenario
+from deploy.test.failover.scenarios.health import dropping
 from deploy.test.failover.scenarios.takeover import expect_all_moved, expect_taken_over, holders
 
 PATIENCE = "fairlead.io/failover-patience"
+# Connections to each address.
+HELD = 4
 
 
 def hold(lab, addresses):
-    return [BusyConnections(lab.client, address, SERVICE_PORT, 4) for address in addresses.values()]
+    return [BusyConnections(lab.client, address, SERVICE_PORT, HELD) for address in addresses.values()]
 
 
 def cut_among(held):
     return [problem for connections in held for problem in connections.stop()]
+
+
+def expect_reset(lab, name, held):
+    def count():
+        return sum("reset" in problem for connections in held for problem in connections.problems())
+
+    lab.eventually(name, lambda: differs(count(), HELD * len(held)), seconds=30)
 
 
 def set_patience(lab, value):
@@ -24,7 +35,7 @@ def set_patience(lab, value):
 
 
 @scenario("paused-owners-local", "the same with externalTrafficPolicy Local", policy="Local")
-@scenario("paused-owners", "two owners in a row pause, and lose the address", ("nftables",), policy="Cluster")
+@scenario("paused-owners", "two owners in a row pause, and lose the address", policy="Cluster")
 def paused_owners(lab, policy):
     lab.start()
     addresses = lab.create_load_balancer_on(lab.nodes[2], externalTrafficPolicy=policy)
@@ -42,7 +53,7 @@ def paused_owners(lab, policy):
     lab.expect_no_failures("no new connection fails", *loads)
 
 
-@scenario("planned-moves", "the addresses visit every node, and return to the first")
+@scenario("planned-moves", "the addresses visit every node, and then every agent restarts", short=("nftables",))
 def planned_moves(lab):
     lab.start()
     first = lab.nodes[2]
@@ -54,7 +65,23 @@ def planned_moves(lab):
             lab.cluster.cli("label", "node", other.name, f"edge={str(other is node).lower()}", "--overwrite")
         expected = {address: {node.name} for address in addresses.values()}
         lab.eventually(f"the client uses {node.name}", lambda e=expected: differs(holders(lab, addresses), e))
+    for node in lab.nodes:
+        node.agent.stop()
+        node.agent.start()
+        lab.wait_until_programmed("public")
     lab.expect("no established connection is cut", cut_among(held))
+
+
+@scenario("blocked-owner-resets", "an owner that stops forwarding ends its connections", excluded=NOT_IN_IPVS)
+def blocked_owner_resets(lab):
+    lab.start()
+    owner = lab.nodes[2]
+    lab.keep_backends(*lab.others(owner))
+    addresses = lab.create_load_balancer_on(owner)
+    held = hold(lab, addresses)
+    with dropping(owner.host, FAMILIES, "mangle", "FORWARD"):
+        expect_all_moved(lab, addresses, owner)
+        expect_reset(lab, "each connection through it is reset", held)
 
 
 @scenario("dead-owner-resets", "the connections of an owner that stays dead end, and those before it do not")
@@ -72,11 +99,7 @@ def dead_owner_resets(lab):
     lab.wait_until_programmed("public")
     through_second = hold(lab, addresses)
     lab.cut(second)
-    lab.eventually(
-        "each connection through the dead owner is reset",
-        lambda: differs(sum("reset" in line for each in through_second for line in each.problems()), 8),
-        seconds=30,
-    )
+    expect_reset(lab, "each connection through the dead owner is reset", through_second)
     lab.expect("the connections through the first owner go on", cut_among(through_first))
 
 

@@ -13,10 +13,10 @@ IPTABLES = {4: "iptables", 6: "ip6tables"}
 SYNS = f"-i eth0 -p tcp --dport {BACKEND_PORT} --syn"
 
 
-def filter_syns(node, rule, families=FAMILIES):
+def filter_syns(node, rule, families=FAMILIES, table="mangle"):
     """Adds a rule for the SYNs that other hosts send to the node's backend."""
     for family in families:
-        node.host.run(IPTABLES[family], "-I", "INPUT", *SYNS.split(), *rule.split())
+        node.host.run(IPTABLES[family], "-t", table, "-I", "INPUT", *SYNS.split(), *rule.split())
 
 
 def expect_nothing_silent(lab):
@@ -38,7 +38,7 @@ def idle_endpoints(lab):
                 filter_syns(node, f"-s {source.ip[family]}", [family])
     time.sleep(30)
     for node in lab.nodes:
-        rules = "".join(node.host.run(f"{program}-save", "-c", "-t", "filter").stdout for program in IPTABLES.values())
+        rules = "".join(node.host.run(f"{program}-save", "-c", "-t", "mangle").stdout for program in IPTABLES.values())
         counts = re.findall(rf"\[(\d+):\d+\] -A INPUT -s (\S+) .*--dport {BACKEND_PORT}", rules)
         lab.expect(f"{node.name} counts each source", differs(len(counts), 4))
         lab.expect(f"{node.name} gets few SYNs", [f"{n} from {source}" for n, source in counts if int(n) > 1])
@@ -78,7 +78,8 @@ def overload(lab, policy, rate):
     before = [lab.placement(name) for name in ("public", "unrelated")]
     for node in lab.nodes:
         filter_syns(node, "-m hashlimit --hashlimit-above 20/second --hashlimit-name accepts -j DROP")
-    load = Load(lab.client, addresses[4], SERVICE_PORT, rate, timeout=4)
+    # A client that gave up just as a repeated SYN is answered would leave a silent connection itself.
+    load = Load(lab.client, addresses[4], SERVICE_PORT, rate, timeout=2.6)
     time.sleep(30)
     load.stop()
     lab.expect("the backends are overloaded", differs(any(attempt.error for attempt in load.attempts()), True))
@@ -87,12 +88,13 @@ def overload(lab, policy, rate):
     expect_nothing_silent(lab)
 
 
-@scenario("allow-list", "the backends admit only the client's address", excluded=NOT_IN_IPVS)
-def allow_list(lab):
+@scenario("allow-list-hidden", "the same with a rule that the agent does not examine", (), NOT_IN_IPVS, table="mangle")
+@scenario("allow-list", "the backends admit only the client's address", (), NOT_IN_IPVS, table="filter")
+def allow_list(lab, table):
     lab.start()
     for node in lab.nodes:
         for family in FAMILIES:
-            filter_syns(node, f"! -s {lab.client.ip[family]} -j DROP", [family])
+            filter_syns(node, f"! -s {lab.client.ip[family]} -j DROP", [family], table)
     addresses = lab.create_load_balancer_on(lab.nodes[2], externalTrafficPolicy="Local")
     loads, before = lab.start_loads(lab.client, addresses), lab.placement()
     time.sleep(25)

@@ -53,7 +53,7 @@ fn check_services(services: &[&Service]) -> Vec<Finding> {
     let wrong: fn(String) -> Finding = |text| Finding::wrong(text, HINT);
     let groups = [
         (conflicting, "have an address that another machine uses", wrong),
-        (unannounced, "have an address that no node announces", wrong),
+        (unannounced, "have an address that no node announces for them", wrong),
         (pending, "have a pending address", |text| Finding::warn(text, HINT)),
         (unserved, "have no address, and no address pool serves them", |text| Finding::note(text)),
     ];
