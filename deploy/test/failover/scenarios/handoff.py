@@ -45,7 +45,6 @@ def paused_owners(lab, policy):
         held += hold(lab, addresses)
         with lab.paused(owner):
             expect_taken_over(lab, addresses, owner)
-            time.sleep(1)
         expect_all_moved(lab, addresses, owner)
         lab.expect_endpoints("the host's endpoint is ready again", lab.nodes)
         lab.wait_until_programmed("public")

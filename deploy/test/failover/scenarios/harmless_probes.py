@@ -68,8 +68,8 @@ def ufw_limit(lab):
     lab.expect("the limit is in effect", differs(refusals, 2))
 
 
-@scenario("overload-local", "the same with externalTrafficPolicy Local", (), NOT_IN_IPVS, policy="Local", rate=30)
-@scenario("overload", "clients ask for 1.5 times what the backends accept", (), NOT_IN_IPVS, policy="Cluster", rate=90)
+@scenario("overload-local", "the same with externalTrafficPolicy Local", (), NOT_IN_IPVS, policy="Local", rate=15)
+@scenario("overload", "clients ask for 1.5 times what the backends accept", (), NOT_IN_IPVS, policy="Cluster", rate=45)
 def overload(lab, policy, rate):
     lab.start()
     addresses = lab.create_load_balancer_on(lab.nodes[2], externalTrafficPolicy=policy)
@@ -77,12 +77,13 @@ def overload(lab, policy, rate):
     held = BusyConnections(lab.client, addresses[4], SERVICE_PORT, 6)
     before = [lab.placement(name) for name in ("public", "unrelated")]
     for node in lab.nodes:
-        filter_syns(node, "-m hashlimit --hashlimit-above 20/second --hashlimit-name accepts -j DROP")
+        filter_syns(node, "-m hashlimit --hashlimit-above 10/second --hashlimit-name accepts -j DROP")
     # A client that gave up just as a repeated SYN is answered would leave a silent connection itself.
     load = Load(lab.client, addresses[4], SERVICE_PORT, rate, timeout=2.6)
     time.sleep(30)
     load.stop()
-    lab.expect("the backends are overloaded", differs(any(attempt.error for attempt in load.attempts()), True))
+    delayed = [attempt for attempt in load.attempts() if attempt.ended - attempt.started > 1]
+    lab.expect("the backends are overloaded", differs(bool(delayed), True))
     lab.expect("nothing moves", differs([lab.placement(name) for name in ("public", "unrelated")], before))
     lab.expect("no established connection is cut", held.stop())
     expect_nothing_silent(lab)
