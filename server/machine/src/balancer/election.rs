@@ -54,6 +54,8 @@ pub(super) struct Fitness {
 struct Rank<'a> {
     fitness: Fitness,
     is_new: bool,
+    /// An address without an owner returns to its last one, which may still have its connections.
+    is_not_last_owner: bool,
     /// The position among the successors. The first has probably taken the address over already.
     succession: usize,
     is_no_witness: bool,
@@ -86,6 +88,7 @@ impl<'a> Election<'a> {
     pub(super) fn nodes(&self, current: &AddressAssignment, witnesses: &[String]) -> Vec<String> {
         let index = self.state.balancers();
         let wanted = if self.routed { MAX_ROUTED_NODES } else { 1 };
+        let prefers_last_owner = current.nodes.is_empty() && self.state.machine_version() >= FALSE_ALARMS_VERSION;
         let rank = |(name, node): (&'a str, &'a Announcer)| {
             let is_new = !current.nodes.iter().any(|own| own == name);
             let is_last_resort = !is_new && !self.routed && current.last_resort;
@@ -94,6 +97,7 @@ impl<'a> Election<'a> {
             Some(Rank {
                 fitness,
                 is_new,
+                is_not_last_owner: prefers_last_owner && current.former_owner != name,
                 succession: current.successors.iter().position(|successor| successor == name).unwrap_or(usize::MAX),
                 is_no_witness: !witnesses.iter().any(|witness| witness == name),
                 load: index.count_announced(name),
