@@ -242,7 +242,12 @@ impl Record {
         };
         if purpose != Purpose::Suspicion {
             // The pause leaves room for the check of a suspicion.
-            let pause = if verdict == Verdict::InService { self.in_service_interval() } else { MIN_CHECK_INTERVAL };
+            let pause = match verdict {
+                // Nothing is concluded while the agent may be reconnecting, and this finding is stale afterwards.
+                Verdict::InService if self.is_reconnecting(now) => self.reconnect_time(),
+                Verdict::InService => self.in_service_interval(),
+                _ => MIN_CHECK_INTERVAL,
+            };
             self.silence_check_at = now + pause;
         }
         if matches!(cause, Some(Cause::HostUnreachable | Cause::OwnerSilent)) {
@@ -310,7 +315,7 @@ impl Record {
     }
 
     fn due_expiry(&self, now: Instant, keep_endpoints: Duration, contact: Option<Instant>) -> Option<Cause> {
-        let is_reconnecting = self.cut_off_at.is_some_and(|cut_off_at| now < cut_off_at + self.reconnect_time());
+        let is_reconnecting = self.is_reconnecting(now);
         let has_contact = |since: Instant| self.facts.shares_host || contact >= Some(since);
         let stands = |since: Instant| now > since && !is_reconnecting && has_contact(since);
         if self.facts.outage() == Some(NodeOutage::Shutdown) {
@@ -367,6 +372,10 @@ impl Record {
 
     pub(super) fn in_service_interval(&self) -> Duration {
         IN_SERVICE_CHECK_INTERVAL.min(grace_period(&self.facts.lease))
+    }
+
+    fn is_reconnecting(&self, now: Instant) -> bool {
+        self.cut_off_at.is_some_and(|cut_off_at| now < cut_off_at + self.reconnect_time())
     }
 
     fn reconnect_time(&self) -> Duration {
