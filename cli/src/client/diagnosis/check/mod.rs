@@ -79,6 +79,7 @@ topics! {
     NODE_ADDRESS_ASSIGNED = "nodeaddressassigned",
     NODE_LOCAL_DNS_AVAILABLE = "nodelocaldnsavailable",
     POD_NETWORK_AVAILABLE = "podnetworkavailable",
+    REVERSE_PATH_ALLOWS_CLIENTS = "reversepathallowsclients",
     SERVICE_PATH_AVAILABLE = "servicepathavailable",
     SERVICE_RANGE_AVAILABLE = "servicerangeavailable",
     SERVICE_ROUTE_AVAILABLE = "servicerouteavailable",
