@@ -51,6 +51,8 @@ fn dump(net: &Net) -> Vec<String> {
         // Strip the random ipset seeds and the packet counters.
         .map(|line| line.split(" initval").next().unwrap().split(" [").next().unwrap().to_owned())
         .filter(|line| !line.starts_with(":") && *line != "COMMIT" && !line.starts_with('*'))
+        // The chain that answers probes is not part of the data plane, and appears at a time of its own.
+        .filter(|line| !line.contains("FAIRLEAD-PROBES"))
         .collect();
     lines.sort();
     lines
@@ -445,7 +447,8 @@ async fn check_agent_repairs_drift() {
                 break started.elapsed();
             }
             let missing: Vec<_> = intact.iter().filter(|line| !current.contains(line)).collect();
-            assert!(started.elapsed() < Duration::from_secs(60), "{tampering}: not repaired: {missing:?}");
+            let extra: Vec<_> = current.iter().filter(|line| !intact.contains(line)).collect();
+            assert!(started.elapsed() < Duration::from_secs(60), "{tampering}: missing {missing:?}, extra {extra:?}");
             tokio::time::sleep(Duration::from_millis(50)).await;
         };
         println!("repaired after {elapsed:?}: {tampering}");

@@ -91,7 +91,8 @@ fn checks_reuse_one_socket() {
         // The last column of each line is the socket's inode.
         let sockets = || {
             let listing = std::fs::read_to_string("/proc/thread-self/net/netlink").unwrap();
-            listing.lines().map(|line| line.split_whitespace().last().unwrap().to_owned()).collect::<Vec<_>>()
+            let inodes = listing.lines().map(|line| line.split_whitespace().last().unwrap().to_owned());
+            inodes.collect::<std::collections::BTreeSet<_>>()
         };
         let without_keeper = sockets();
         let mut keeper = TableKeeper::new(&Inventory::default(), TableFamily::Inet, PODS_TABLE);
