@@ -169,10 +169,11 @@ class Connection:
 
 
 class BusyConnections:
-    """Established connections, each of which makes ten requests a second until `stop`."""
+    """Established connections, each of which makes `rate` requests a second until `stop`."""
 
-    def __init__(self, host: Host, address: str, port: int, count: int) -> None:
+    def __init__(self, host: Host, address: str, port: int, count: int, rate: int = 10) -> None:
         self._name = f"{host.name} -> {with_port(address, port)}"
+        self._interval = 1 / rate
         self._stopped = threading.Event()
         self._problems: list[str] = []
         connections = [Connection(host, address, port) for _ in range(count)]
@@ -194,7 +195,7 @@ class BusyConnections:
     def _run(self, connection: Connection) -> None:
         is_last = False
         while not is_last:
-            is_last = self._stopped.wait(0.1)
+            is_last = self._stopped.wait(self._interval)
             if problems := connection.problems():
                 self._problems += problems
                 return

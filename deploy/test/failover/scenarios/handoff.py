@@ -11,12 +11,19 @@ from deploy.test.failover.scenarios.health import dropping
 from deploy.test.failover.scenarios.takeover import expect_all_moved, expect_taken_over, holders
 
 PATIENCE = "fairlead.io/failover-patience"
-# Connections to each address.
-HELD = 4
+
+
+def held_per_address(lab):
+    # More traffic would leave the user-mode kernel no time for the daemons.
+    return 1 if lab.case.in_vm else 4
+
+
+def hold_at(lab, client, address):
+    return BusyConnections(client, address, SERVICE_PORT, held_per_address(lab), rate=1 if lab.case.in_vm else 10)
 
 
 def hold(lab, addresses):
-    return [BusyConnections(lab.client, address, SERVICE_PORT, HELD) for address in addresses.values()]
+    return [hold_at(lab, lab.client, address) for address in addresses.values()]
 
 
 def cut_among(held):
@@ -27,7 +34,7 @@ def expect_reset(lab, name, held):
     def count():
         return sum("reset" in problem for connections in held for problem in connections.problems())
 
-    lab.eventually(name, lambda: differs(count(), HELD * len(held)), seconds=30)
+    lab.eventually(name, lambda: differs(count(), held_per_address(lab) * len(held)), seconds=30)
 
 
 def set_patience(lab, value):
@@ -130,7 +137,7 @@ def only_endpoint_pauses(lab):
     lab.wait_until_programmed("closing")
     addresses = [*lab.web.cluster_ip.values(), *service["spec"]["clusterIPs"]]
     loads = [lab.start_load(user.host, address) for address in addresses]
-    held = [BusyConnections(user.host, address, SERVICE_PORT, 2) for address in addresses]
+    held = [hold_at(lab, user.host, address) for address in addresses]
     lab.move_leader(user)
     with lab.paused(host):
         lab.expect_endpoints("the host is found unreachable", [])
