@@ -48,29 +48,61 @@ const MEMINFO_COUNTERS: usize = 9;
 /// # Errors
 /// Those of an ordinary connection attempt, such as [`io::ErrorKind::ConnectionRefused`].
 pub async fn probe(endpoint: SocketAddr) -> io::Result<()> {
-    let socket = Socket::new(Domain::for_address(endpoint), Type::STREAM.nonblocking(), None)?;
-    socket.attach_filter(&DISCARD_SYN)?;
-    match socket.connect(&endpoint.into()) {
-        Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => return Err(error),
-        Ok(()) | Err(_) => {}
-    }
-    // An attempt at a free local port can get that port as its source, and then receives its own SYN.
-    if socket.local_addr()?.as_socket() == Some(endpoint) {
-        return Err(io::ErrorKind::ConnectionRefused.into());
+    Handshake::start(endpoint)?.answer().await
+}
+
+/// A [`probe`] in two steps, for a caller that needs its source address.
+#[derive(Debug)]
+pub struct Handshake {
+    stream: TcpStream,
+    source: SocketAddr,
+    endpoint: SocketAddr,
+}
+
+impl Handshake {
+    /// Sends a SYN to `endpoint`. Must be called within a tokio runtime.
+    ///
+    /// # Errors
+    /// The socket cannot be opened, or there is no route to `endpoint`.
+    pub fn start(endpoint: SocketAddr) -> io::Result<Self> {
+        let socket = Socket::new(Domain::for_address(endpoint), Type::STREAM.nonblocking(), None)?;
+        socket.attach_filter(&DISCARD_SYN)?;
+        match socket.connect(&endpoint.into()) {
+            Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => return Err(error),
+            Ok(()) | Err(_) => {}
+        }
+        let stream = TcpStream::from_std(socket.into())?;
+        let source = stream.local_addr()?;
+        Ok(Self { stream, source, endpoint })
     }
 
-    let stream = TcpStream::from_std(socket.into())?;
-    let mut interval = FIRST_POLL;
-    loop {
-        if discarded_segments(&stream)? > 0 {
-            return Ok(());
+    /// Returns the address and port from which the SYN was sent.
+    #[must_use]
+    pub fn source(&self) -> SocketAddr {
+        self.source
+    }
+
+    /// Waits until the SYN is answered with a SYN-ACK. The caller sets the deadline.
+    ///
+    /// # Errors
+    /// Those of an ordinary connection attempt, such as [`io::ErrorKind::ConnectionRefused`].
+    pub async fn answer(self) -> io::Result<()> {
+        // An attempt at a free local port can get that port as its source, and then receives its own SYN.
+        if self.source == self.endpoint {
+            return Err(io::ErrorKind::ConnectionRefused.into());
         }
-        if let Some(error) = stream.take_error()? {
-            return Err(error);
+        let mut interval = FIRST_POLL;
+        loop {
+            if discarded_segments(&self.stream)? > 0 {
+                return Ok(());
+            }
+            if let Some(error) = self.stream.take_error()? {
+                return Err(error);
+            }
+            // The socket never connects, so only an error ends this wait early. The next turn reads it.
+            let _ = tokio::time::timeout(interval, self.stream.ready(Interest::ERROR)).await;
+            interval = (interval * 2).min(MAX_POLL_INTERVAL);
         }
-        // The socket never connects, so only an error ends this wait early. The next turn reads it.
-        let _ = tokio::time::timeout(interval, stream.ready(Interest::ERROR)).await;
-        interval = (interval * 2).min(MAX_POLL_INTERVAL);
     }
 }
 

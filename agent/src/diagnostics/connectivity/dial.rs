@@ -4,10 +4,10 @@
 //! namespace, like the agent's stream to the servers.
 
 use crate::diagnostics::connectivity::dns::{self, Kind, Reply};
-use crate::diagnostics::connectivity::handshake;
 use crate::diagnostics::connectivity::plan::{AFFINITY_CONNECTIONS, Attempt, Observation, Outcome, Responder, Task};
 use crate::kernel::linux::{EventLoop, FlowTuple, in_namespace, lookup_reply_sources};
 use crate::plan::service::Protocol;
+use fairlead_proto::half_open::Handshake;
 use futures::stream::{self, StreamExt as _};
 use socket2::{Domain, Socket, Type};
 use std::io::{self, ErrorKind};
@@ -155,21 +155,17 @@ fn outcome_from_error(error: &io::Error) -> Outcome {
     }
 }
 
-/// Starts a non-blocking connect and returns the local address, which the conntrack lookup needs.
-fn start_connect(socket: &Socket, to: SocketAddr) -> io::Result<SocketAddr> {
+/// Connects a UDP socket and returns its local address, which the conntrack lookup needs.
+fn connect_udp(socket: &Socket, to: SocketAddr) -> io::Result<SocketAddr> {
     socket.set_nonblocking(true)?;
-    match socket.connect(&to.into()) {
-        // EINPROGRESS has no stable `ErrorKind`.
-        Err(error) if error.raw_os_error() != Some(nix::errno::Errno::EINPROGRESS as i32) => return Err(error),
-        _ => {}
-    }
+    socket.connect(&to.into())?;
     socket.local_addr()?.as_socket().ok_or_else(|| io::Error::other("the socket has no local IP address"))
 }
 
 async fn dial_tcp(to: SocketAddr) -> io::Result<DialResult> {
-    let socket = handshake::socket(to)?;
-    let from = start_connect(&socket, to)?;
-    let outcome = match timeout(HANDSHAKE_TIMEOUT, handshake::answer(&socket)).await {
+    let handshake = Handshake::start(to)?;
+    let from = handshake.source();
+    let outcome = match timeout(HANDSHAKE_TIMEOUT, handshake.answer()).await {
         Err(_) => Outcome::Silent,
         Ok(Err(error)) => outcome_from_error(&error),
         Ok(Ok(())) => Outcome::Answered,
@@ -179,7 +175,7 @@ async fn dial_tcp(to: SocketAddr) -> io::Result<DialResult> {
 
 async fn dial_udp(to: SocketAddr) -> io::Result<DialResult> {
     let socket = Socket::new(Domain::for_address(to), Type::DGRAM, None)?;
-    let from = start_connect(&socket, to)?;
+    let from = connect_udp(&socket, to)?;
     let socket = UdpSocket::from_std(socket.into())?;
     let mut blocked_locally = false;
     let exchange = async {
@@ -232,7 +228,7 @@ pub(in crate::diagnostics) async fn exchange_dns<T>(
     let question = dns::question(id, name, kind).ok_or_else(|| format!("{name:?} is not a valid DNS name"))?;
     let exchange = async {
         let socket = Socket::new(Domain::for_address(address), Type::DGRAM, None)?;
-        start_connect(&socket, address)?;
+        connect_udp(&socket, address)?;
         let socket = UdpSocket::from_std(socket.into())?;
         let mut bytes = [0; dns::PAYLOAD as usize];
         loop {

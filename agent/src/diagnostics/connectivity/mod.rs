@@ -10,7 +10,6 @@ mod backlog;
 pub mod dial;
 pub mod dns;
 pub mod evaluate;
-mod handshake;
 pub mod plan;
 
 use crate::diagnostics::inspect::Inspect;
