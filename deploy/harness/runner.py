@@ -37,6 +37,8 @@ class Runner:
     def __init__(self, suite: Suite, description: str | None, jobs_per_cpu: int = 2) -> None:
         self.suite, self.scenarios = suite, suite.scenarios
         self.arguments = argparse.Namespace()
+        # A suite's own options, as far as the cases in a virtual machine need them.
+        self.guest_flags: list[str] = []
         self._prepared: Path | None = None
         listing = "\n".join(f"  {name:26}{scenario.summary}" for name, scenario in self.scenarios.items())
         self.parser = new_parser(description, f"scenarios:\n{listing}")
@@ -134,6 +136,7 @@ class Runner:
         command = ["taskset", "--cpu-list", cpu, DEPLOY / "vm" / script, "-m", "2G", "-t", VM_SECONDS]
         command += ["-w", results.parent, "--", sys.executable, "-B", "-m", main_module(), self.arguments.binary]
         command += ["--in-vm", results, "--jobs=1", f"--timeout={self.arguments.timeout}"]
+        command += self.guest_flags
         command += ["--short"] if self.arguments.short else []
         # The guest starts in the same directory, where it finds this package.
         return subprocess.Popen([str(word) for word in command], stdin=subprocess.DEVNULL, cwd=DEPLOY.parent)

@@ -36,4 +36,5 @@ if __name__ == "__main__":
     if seeds := runner.parse_arguments().seeds:
         SUITE.scenarios.clear()
         random_faults.register_batches(seeds)
+        runner.guest_flags.append("--seeds=" + ",".join(map(str, seeds)))
     sys.exit(runner.run(prepare))
