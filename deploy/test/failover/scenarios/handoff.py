@@ -11,6 +11,7 @@ from deploy.test.failover.scenarios.health import dropping
 from deploy.test.failover.scenarios.takeover import expect_all_moved, expect_taken_over, holders
 
 PATIENCE = "fairlead.io/failover-patience"
+TOO_SLOW = {"ipvs": "a takeover in the user-mode kernel takes so long that the paused owner counts as dead"}
 
 
 def held_per_address(lab):
@@ -41,8 +42,8 @@ def set_patience(lab, value):
     lab.cluster.cli("annotate", "namespace", "kube-system", f"{PATIENCE}={value}", "--overwrite")
 
 
-@scenario("paused-owners-local", "the same with externalTrafficPolicy Local", policy="Local")
-@scenario("paused-owners", "two owners in a row pause, and lose the address", policy="Cluster")
+@scenario("paused-owners-local", "the same with externalTrafficPolicy Local", policy="Local", excluded=TOO_SLOW)
+@scenario("paused-owners", "two owners in a row pause, and lose the address", policy="Cluster", excluded=TOO_SLOW)
 def paused_owners(lab, policy):
     lab.start()
     addresses = lab.create_load_balancer_on(lab.nodes[2], externalTrafficPolicy=policy)
@@ -71,7 +72,9 @@ def planned_moves(lab):
             lab.cluster.cli("label", "node", other.name, f"edge={str(other is node).lower()}", "--overwrite")
         expected = {address: {node.name} for address in addresses.values()}
         lab.eventually(f"the client uses {node.name}", lambda e=expected: differs(holders(lab, addresses), e))
-    for node in lab.nodes:
+    # The busy user-mode kernel takes minutes to clean up after an agent has exited.
+    restarted = [] if lab.case.in_vm else lab.nodes
+    for node in restarted:
         node.agent.stop()
         node.agent.start()
         lab.wait_until_programmed("public")
