@@ -72,7 +72,7 @@ def planned_moves(lab):
             lab.cluster.cli("label", "node", other.name, f"edge={str(other is node).lower()}", "--overwrite")
         expected = {address: {node.name} for address in addresses.values()}
         lab.eventually(f"the client uses {node.name}", lambda e=expected: differs(holders(lab, addresses), e))
-    # The busy user-mode kernel takes minutes to clean up after an agent has exited.
+    # The busy user-mode kernel can take over a minute to clean up after an agent has exited.
     restarted = [] if lab.case.in_vm else lab.nodes
     for node in restarted:
         node.agent.stop()
