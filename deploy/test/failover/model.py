@@ -264,6 +264,7 @@ class Expectation:
             elif fault.group == "agent":
                 may_own = may_have_moved or fault.hosts[0] == self.plan.owner
                 total += SILENT_AGENT_SECONDS if may_own else TAKEOVER_SECONDS
+                may_have_moved |= may_own
             elif fault.group in ("host", "link") and self.plan.network == LAN:
                 total += TAKEOVER_SECONDS + EJECTION_SECONDS
             elif fault.variant == "black-holed":
