@@ -150,19 +150,24 @@ impl HandoffRules {
     }
 
     /// Returns the same rules as an iptables chain in the `mangle` table, or `None` if it would be empty. That table
-    /// cannot reject, so the oldest holder gives unknown segments to its data plane, and an endpoint resets them.
+    /// cannot reject, so a segment that no holder knows goes to the data plane, and an endpoint resets it.
     pub fn iptables_chain(&self) -> Option<Chain> {
-        let is_ipv4 = self.family == Family::V4;
-        let expiring = if is_ipv4 { "-m ttl --ttl-lt 2" } else { "-m hl --hl-lt 2" };
+        // The name of the match, and of the target.
+        let (ttl, set_ttl) = if self.family == Family::V4 { ("ttl", "TTL") } else { ("hl", "HL") };
         let too_big = match self.family {
             Family::V4 => "-p icmp --icmp-type destination-unreachable",
             Family::V6 => "-p icmpv6 --icmpv6-type packet-too-big",
         };
         let mut passing = Vec::new();
         for (address, Handoff { interface, action, .. }) in &self.handoffs {
-            let Action::PassTo(node) = action else { continue };
+            let (Action::PassTo(node) | Action::ReturnTo(node)) = action else { continue };
             for packets in ["-p tcp --tcp-flags SYN NONE", too_big] {
-                let matches = format!("-d {address} -i {interface} {packets}");
+                let mut matches = format!("-d {address} -i {interface} {packets}");
+                if matches!(action, Action::ReturnTo(_)) {
+                    let is_new = format!("-m {ttl} --{ttl}-gt {RETURNED_TTL}");
+                    passing.push(format!("{matches} {is_new} -j {set_ttl} --{ttl}-set {RETURNED_TTL}"));
+                    matches += &format!(" -m {ttl} --{ttl}-eq {RETURNED_TTL}");
+                }
                 // TEE sends a copy and lets the original go on.
                 passing.push(format!("{matches} -j TEE --gateway {node} --oif {interface}"));
                 passing.push(format!("{matches} -j DROP"));
@@ -175,7 +180,7 @@ impl HandoffRules {
         if !self.passes_invalid {
             rules.push("-p tcp --tcp-flags FIN,RST NONE -m conntrack --ctstate INVALID -j RETURN".to_owned());
         }
-        rules.push(format!("{expiring} -j RETURN"));
+        rules.push(format!("-m {ttl} --{ttl}-lt 2 -j RETURN"));
         rules.extend(passing);
         let jump = Jump { from: "PREROUTING", matches: String::new(), position: Position::Anywhere };
         Some(Chain { name: HANDOFF_CHAIN, rules, jumps: vec![jump] })

@@ -188,7 +188,8 @@ class Lab:
         return [other for other in self.nodes if other is not node]
 
     def use_server_of(self, node):
-        self.cluster.use_server(node.ip[4])
+        if node.server:
+            self.cluster.use_server(node.ip[4])
 
     def cut(self, node, carrier=False):
         """Disconnects a node, and returns the time by which it was. With `carrier`, its own link stays up."""

@@ -11,7 +11,11 @@ from deploy.test.failover.scenarios.health import dropping
 from deploy.test.failover.scenarios.takeover import expect_all_moved, expect_taken_over, holders
 
 PATIENCE = "fairlead.io/failover-patience"
-TOO_SLOW = {"ipvs": "a takeover in the user-mode kernel takes so long that the paused owner counts as dead"}
+
+
+def start(lab):
+    """Starts the cluster. With three servers, the user-mode kernel is so busy that healthy hosts count as dead."""
+    lab.start(server_hosts=[lab.add_host("control", 10)] if lab.case.in_vm else None)
 
 
 def held_per_address(lab):
@@ -42,10 +46,10 @@ def set_patience(lab, value):
     lab.cluster.cli("annotate", "namespace", "kube-system", f"{PATIENCE}={value}", "--overwrite")
 
 
-@scenario("paused-owners-local", "the same with externalTrafficPolicy Local", policy="Local", excluded=TOO_SLOW)
-@scenario("paused-owners", "two owners in a row pause, and lose the address", policy="Cluster", excluded=TOO_SLOW)
+@scenario("paused-owners-local", "the same with externalTrafficPolicy Local", policy="Local")
+@scenario("paused-owners", "two owners in a row pause, and lose the address", policy="Cluster")
 def paused_owners(lab, policy):
-    lab.start()
+    start(lab)
     addresses = lab.create_load_balancer_on(lab.nodes[2], externalTrafficPolicy=policy)
     loads, held = lab.start_loads(lab.client, addresses), []
     for _ in range(2):
@@ -62,7 +66,7 @@ def paused_owners(lab, policy):
 
 @scenario("planned-moves", "the addresses visit every node, and then every agent restarts", short=("nftables",))
 def planned_moves(lab):
-    lab.start()
+    start(lab)
     first = lab.nodes[2]
     addresses = lab.create_load_balancer_on(first)
     held = []
