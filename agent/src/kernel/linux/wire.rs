@@ -67,9 +67,14 @@ impl NetlinkSocket {
         Ok(Self { socket, sequence: 0 })
     }
 
-    /// Enables strict checking, so that the kernel applies the filters in dump requests.
-    pub(crate) fn filter_dumps(&self) -> io::Result<()> {
-        self.socket.set_netlink_get_strict_chk(true)
+    /// Enables strict checking, so that the kernel applies the filters in dump requests. Returns whether it does:
+    /// before Linux 4.20 it ignores them.
+    pub(crate) fn filter_dumps(&self) -> io::Result<bool> {
+        match self.socket.set_netlink_get_strict_chk(true) {
+            Ok(()) => Ok(true),
+            Err(error) if error.raw_os_error() == Some(nix::errno::Errno::ENOPROTOOPT as i32) => Ok(false),
+            Err(error) => Err(error),
+        }
     }
 
     /// Sends `requests` in batches, and returns the index and error of each that failed. Requests succeed or fail

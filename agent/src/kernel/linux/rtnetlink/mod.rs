@@ -89,8 +89,12 @@ impl RouteSocket {
     /// [`BridgePort::peer_namespace`](crate::kernel::network::BridgePort::peer_namespace).
     ///
     /// # Errors
-    /// The namespace does not exist, or the netlink dump fails.
+    /// The namespace does not exist, the kernel is older than 4.20, or the netlink dump fails.
     pub fn peer_addresses(&mut self, namespace: u32) -> io::Result<Vec<IpAddr>> {
+        // Such a kernel would list this namespace's addresses instead.
+        if !self.0.filter_dumps()? {
+            return Err(io::ErrorKind::Unsupported.into());
+        }
         let mut addresses = self.dump(&requests::list_addresses(Some(namespace)), decode::address)?;
         addresses.retain(AddressEntry::is_usable_by_other_hosts);
         Ok(addresses.iter().map(|address| address.net.addr()).collect())
@@ -231,10 +235,12 @@ pub(super) fn list_routes(socket: &mut NetlinkSocket, filter: &RouteFilter) -> i
         return dump(socket, &requests::list_routes(AddressFamily::Unspec, filter), decode);
     }
     // Each family has tables of its own, and only one of them may have this one.
+    let is_filtered = socket.filter_dumps()?;
     let mut routes = Vec::new();
     for family in [AddressFamily::Inet, AddressFamily::Inet6] {
         match dump(socket, &requests::list_routes(family, filter), decode) {
-            Ok(listed) => routes.extend(listed),
+            Ok(listed) if is_filtered => routes.extend(listed),
+            Ok(listed) => routes.extend(listed.into_iter().filter(|route| Some(route.table) == filter.table)),
             // The table does not exist yet, or the host has no IPv6.
             Err(error) if is_one_of(&error, &[Errno::ENOENT, Errno::EOPNOTSUPP]) => {}
             Err(error) => return Err(error),
