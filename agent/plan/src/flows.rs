@@ -35,7 +35,8 @@ pub struct Frontend {
 pub enum ReplySource {
     /// Replies come from this endpoint.
     By(SocketAddr),
-    /// Replies come from the original destination: the flow was created before any rule translated it.
+    /// Replies come from the original destination: the flow was created before any rule translated it. A TCP
+    /// connection is deleted only while its SYN is unanswered, because it may be to the real owner of an external address.
     Itself,
     /// The flow was translated to an endpoint that is not in this set.
     ByOthersThan(BTreeSet<SocketAddr>),
@@ -150,9 +151,8 @@ pub fn stale_flows(old: &Bindings, new: &Bindings, family: Family, facts: &NodeF
                 answered: ReplySource::By(*endpoint),
             }));
         }
-        // Packets sent before the rules existed left untranslated entries that reach no endpoint. TCP is excluded: such
-        // a client would have given up, and a surviving connection may be to the real owner of an external address.
-        if !is_tcp && !before.serves && after.serves {
+        // Packets sent before the rules existed left untranslated entries, which their repetitions would follow.
+        if !before.serves && after.serves {
             let untranslated = |frontend| FlowSelector { family, frontend, answered: ReplySource::Itself };
             stale.extend(resolve_frontend(frontend, family, facts).map(untranslated));
         }

@@ -77,6 +77,14 @@ fn restart_keeps_live_flows() {
 }
 
 #[test]
+fn flows_that_began_before_their_service_reach_it() {
+    run_in_each_plane(
+        "fz",
+        &Scenario { nftables: early_flows::<NftablesPlane>, iptables: early_flows::<IptablesPlane> },
+    );
+}
+
+#[test]
 fn deletes_only_stale_sctp_flows() {
     run_in_each_plane(
         "fe",
@@ -346,6 +354,39 @@ fn agent_restart<P: Plane>(net: &Net, start: &StartPlane<'_, P>) {
     assert_eq!(echo_until_error(&mut draining_stream).0, ErrorKind::ConnectionReset);
     echo(&mut ready_stream).unwrap();
     drop(plane);
+}
+
+/// The Service appears while the agent runs, or with the agent's start, as at boot.
+fn early_flows<P: Plane>(net: &Net, start: &StartPlane<'_, P>) {
+    let node = net.name("node");
+    // As a gateway would, this link takes packets for unknown addresses and never answers.
+    sh(&format!("ip -n {node} link add void type veth peer name void-peer"));
+    for command in ["link set void up arp off", "link set void-peer up", "route add 10.96.0.10 dev void"] {
+        sh(&format!("ip -n {node} {command}"));
+    }
+    let (item, endpoints) = ipv4_service(&[PodState::Ready(1)]);
+    let elsewhere = [(ServiceItem { cluster_ips: vec!["10.96.0.11".into()], ..item }, endpoints)];
+    for is_restarted in [false, true] {
+        let mut plane = start(&elsewhere);
+        sh(&format!("ip netns exec {node} conntrack -F"));
+        let request = udp_client(net);
+        request(DNS).unwrap_err();
+        std::thread::scope(|scope| {
+            let connect = || TcpStream::connect_timeout(&ECHO.parse().unwrap(), Duration::from_secs(20));
+            let client = scope.spawn(move || net.inside("out", connect));
+            poll_until("the first SYN is tracked", || count_flows(net, "tcp", 81), |count| *count == 1);
+            let services = [ipv4_service(&[PodState::Ready(1)])];
+            if is_restarted {
+                drop(plane);
+                plane = start(&services);
+            } else {
+                plane.update(&services);
+            }
+            echo(&mut client.join().unwrap().unwrap()).unwrap();
+            poll_until("the UDP flow reaches the pod", || request(DNS).unwrap_or_default(), |answer| answer == "pod1");
+            drop(plane);
+        });
+    }
 }
 
 fn raw_sctp_socket(net: &Net, namespace: &str) -> Socket {

@@ -315,7 +315,11 @@ impl Worker {
             // before it gets its first new flow.
             let state = self.shared.state.locked();
             let is_stale = |entry: &Entry<'_>| {
-                index.matching(&entry.flow).any(|request| !state.is_protected(&entry.flow, request))
+                let is_answered_connection = entry.flow.protocol == Protocol::Tcp && !entry.unanswered;
+                index.matching(&entry.flow).any(|request| match request.flows.answered {
+                    ReplySource::Itself => !is_answered_connection,
+                    _ => !state.is_protected(&entry.flow, request),
+                })
             };
             entries.retain(is_stale);
             delete(&entries)
