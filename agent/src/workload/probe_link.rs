@@ -12,7 +12,8 @@ use tokio::sync::watch;
 /// Why no `exec` probe can run. `fairlead why` shows only the start of a message, so the cause comes first.
 pub const EXEC_DENIED: &str = "exec probes need a polkit rule that this host lacks: systemd does not let the agent \
      start units. Use a tcpSocket probe with send and expect, or install polkit and copy \
-     /usr/share/doc/fairlead/examples/workload-exec.rules to /etc/polkit-1/rules.d/, which gives the agent root access";
+     /usr/share/doc/fairlead/examples/workload-exec.rules to /etc/polkit-1/rules.d/, or with polkit 105 \
+     workload-exec.pkla to /etc/polkit-1/localauthority/50-local.d/. Either gives the agent root access";
 
 /// A workload as this host declares it. Its pod in the cluster may be older, and API clients can write to that pod.
 #[derive(Clone, Debug, PartialEq)]
