@@ -13,7 +13,7 @@ trap 'rm -rf "$root"' EXIT
 install -D -m 755 /dev/null "$root/usr/bin/fairlead"
 mkdir -p "$root/usr/lib/systemd/system" "$root/etc"
 cp -a /usr/lib/systemd/system/. "$root/usr/lib/systemd/system/"
-install -m 644 deploy/systemd/*.service "$root/usr/lib/systemd/system/"
+install -m 644 deploy/systemd/*.{service,path} "$root/usr/lib/systemd/system/"
 
 failed=0
 for unit in fairlead-server fairlead-agent fairlead-dns-standby; do
