@@ -132,7 +132,8 @@ pub struct ViewChanges {
     pub pods: std::collections::BTreeSet<NamespacedName>,
     /// At least one node changed.
     pub nodes: bool,
-    /// Endpoints that were removed from their Services while their pods are still running.
+    /// Endpoints that were removed from their Services while their pods are still running, and the former ports of
+    /// endpoints whose target port has changed.
     pub released: Vec<(NamespacedName, Endpoint)>,
 }
 
@@ -188,7 +189,9 @@ impl NodeView {
                 changes.released.extend(released.map(|endpoint| (name.clone(), endpoint)));
             }
             for endpoint in &group.upsert {
-                self.upsert_endpoint(&name, endpoint)?;
+                let old = self.upsert_endpoint(&name, endpoint)?;
+                let released = old.and_then(|old| former_ports(old, endpoint));
+                changes.released.extend(released.map(|endpoint| (name.clone(), endpoint)));
             }
             changes.services.insert(name);
         }
@@ -300,15 +303,17 @@ impl NodeView {
         }
     }
 
-    fn upsert_endpoint(&mut self, key: &NamespacedName, endpoint: &Endpoint) -> Result<(), FoldError> {
+    /// Returns the endpoint that it has replaced.
+    fn upsert_endpoint(&mut self, key: &NamespacedName, endpoint: &Endpoint) -> Result<Option<Endpoint>, FoldError> {
         let Some(service) = self.services.get_mut(key) else {
             return Err(FoldError::UnknownService(key.clone()));
         };
         self.digest.add(ENDPOINT_TAG, &encode_endpoint(key, endpoint));
-        if let Some(old) = service.endpoints.insert(endpoint) {
-            self.digest.remove(ENDPOINT_TAG, &encode_endpoint(key, &old));
+        let old = service.endpoints.insert(endpoint);
+        if let Some(old) = &old {
+            self.digest.remove(ENDPOINT_TAG, &encode_endpoint(key, old));
         }
-        Ok(())
+        Ok(old)
     }
 
     fn remove_endpoint(&mut self, key: &NamespacedName, reference: &EndpointRef) -> Option<Endpoint> {
@@ -317,6 +322,14 @@ impl NodeView {
         self.digest.remove(ENDPOINT_TAG, &encode_endpoint(key, &old));
         Some(old)
     }
+}
+
+/// Returns the ports of `old` that have another number in `new`, as an endpoint with an ID of its own.
+fn former_ports(mut old: Endpoint, new: &Endpoint) -> Option<Endpoint> {
+    old.ports.retain(|former| new.ports.iter().any(|port| port.name == former.name && port.port != former.port));
+    let first = old.ports.first().filter(|_| !new.terminating && !new.lost)?.port;
+    // No pod has a colon in its name.
+    Some(Endpoint { pod_name: format!("{}:{first}", old.pod_name), ..old })
 }
 
 /// An incrementally maintained [`NodeView::digest`]. Servers use it to compute the digest of a node's view without

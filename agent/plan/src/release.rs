@@ -1,5 +1,5 @@
-//! Tracks released endpoints: those that left a Service through a selector or label change while their pods keep
-//! running. Pure; callers pass the time.
+//! Tracks released endpoints: those that left a Service through a change of selector, label or target port while
+//! their pods keep running. Pure; callers pass the time.
 //!
 //! As in Kubernetes, a released endpoint gets no new connections but keeps its TCP connections, so a blue-green switch
 //! interrupts no client. After [`LINGER_MS`] the remaining connections are cut, and their clients reconnect to the
@@ -102,7 +102,7 @@ impl ReleasedEndpoints {
         }
     }
 
-    /// Returns `service` with its released endpoints added, except those whose address belongs to a current endpoint.
+    /// Returns `service` with its released endpoints added, except those that a current endpoint stands in for.
     #[must_use]
     pub fn add_to_service<'a>(&self, name: &NamespacedName, service: Cow<'a, ServiceView>) -> Cow<'a, ServiceView> {
         let Some(released) = self.services.get(name) else {
@@ -121,7 +121,7 @@ impl ReleasedEndpoints {
 }
 
 impl Released {
-    /// Returns `current`, and the released endpoints at the addresses that it does not have.
+    /// Returns `current`, and the released endpoints whose address and ports it does not have.
     fn merge(&self, current: &EndpointList) -> EndpointList {
         let first =
             || Merged { current: current.clone(), released: EndpointList::default(), combined: current.clone() };
@@ -134,13 +134,19 @@ impl Released {
             for endpoint in combined.with_address(&address) {
                 combined.remove(&endpoint_id(&endpoint));
             }
-            let endpoints = Some(current.with_address(&address)).filter(|endpoints| !endpoints.is_empty());
-            for endpoint in endpoints.unwrap_or_else(|| self.endpoints.with_address(&address)) {
-                combined.insert(&endpoint);
+            let (serving, mut released) = (current.with_address(&address), self.endpoints.with_address(&address));
+            released.retain(|released| !serving.iter().any(|current| stands_in_for(current, released)));
+            for endpoint in serving.iter().chain(&released) {
+                combined.insert(endpoint);
             }
         }
         combined
     }
+}
+
+/// Returns whether two endpoints at one address are the same pod, or share a port.
+fn stands_in_for(current: &Endpoint, released: &Endpoint) -> bool {
+    current.pod_name == released.pod_name || current.ports.iter().any(|port| released.ports.contains(port))
 }
 
 #[cfg(test)]
@@ -148,7 +154,8 @@ mod tests {
     use super::*;
     use crate::service::plan_ports;
     use crate::{Family, NodeFacts};
-    use fairlead_proto::v1::{EndpointPort, ServiceItem, ServicePort};
+    use fairlead_proto::v1::{EndpointPort, NodeDelta, ServiceEndpoints, ServiceItem, ServicePort};
+    use fairlead_proto::view::NodeView;
 
     fn service(protocol: &str, addresses: &[&str]) -> ServiceView {
         let item = ServiceItem {
@@ -203,6 +210,29 @@ mod tests {
         assert_eq!(releases.expire(1_000 + LINGER_MS), [name()].into());
         assert_eq!(plan(&releases, &tcp), (vec![green.to_owned()], Vec::new()));
         assert_eq!(releases.next_expiry(), None);
+    }
+
+    #[test]
+    fn former_target_port_keeps_its_connections() {
+        let item = ServiceItem { namespace: "default".into(), name: "web".into(), ..service("TCP", &[]).item() };
+        let (mut view, mut releases) = (NodeView::default(), ReleasedEndpoints::default());
+        view.fold(&NodeDelta { upsert_services: vec![item], ..NodeDelta::default() }).unwrap();
+        let mut move_to = |port| {
+            let mut moved = endpoint("TCP", "10.244.0.1");
+            moved.ports[0].port = port;
+            let (namespace, service) = ("default".into(), "web".into());
+            let endpoints = vec![ServiceEndpoints { namespace, service, upsert: vec![moved], remove: Vec::new() }];
+            let changes = view.fold(&NodeDelta { from: Some(view.revision), endpoints, ..NodeDelta::default() });
+            releases.record(&changes.unwrap().released, 0);
+            let merged = releases.add_to_service(&name(), Cow::Borrowed(&view.services[&name()]));
+            let plan = plan_ports(&merged, &NodeFacts::default(), "", Family::V4).remove(0);
+            let active: Vec<u16> = plan.cluster.iter().map(|backend| backend.address.port()).collect();
+            (active, plan.kept.iter().map(std::net::SocketAddr::port).collect::<Vec<_>>())
+        };
+        assert_eq!(move_to(8080), (vec![8080], vec![]));
+        assert_eq!(move_to(8081), (vec![8081], vec![8080]));
+        assert_eq!(move_to(8082), (vec![8082], vec![8080, 8081]));
+        assert_eq!(move_to(8080), (vec![8080], vec![8081, 8082]));
     }
 
     #[test]
