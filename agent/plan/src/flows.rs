@@ -278,17 +278,13 @@ mod tests {
                 format!("{name} 192.0.2.1:30053 from before there were rules"),
                 format!("{name} 10.96.0.53:53 from before there were rules"),
             ];
-            assert_eq!(
-                describe_stale(&plan(&[], &[]), &plan(&[A], &[])),
-                unless_tcp(untranslated.clone()),
-                "the first endpoint"
-            );
-            assert_eq!(describe_stale(&[], &plan(&[A], &[])), unless_tcp(untranslated), "a new service");
+            assert_eq!(describe_stale(&plan(&[], &[]), &plan(&[A], &[])), untranslated, "the first endpoint");
+            assert_eq!(describe_stale(&[], &plan(&[A], &[])), untranslated, "a new service");
             let mut moved = plan(&[A], &[]);
             moved[0].node_port = Some(30054);
-            let mut expected = flows_to(A)[..1].to_vec();
+            let mut expected = unless_tcp(flows_to(A)[..1].to_vec());
             expected.push(format!("{name} 192.0.2.1:30054 from before there were rules"));
-            assert_eq!(describe_stale(&plan(&[A], &[]), &moved), unless_tcp(expected), "another nodePort");
+            assert_eq!(describe_stale(&plan(&[A], &[]), &moved), expected, "another nodePort");
         }
     }
 

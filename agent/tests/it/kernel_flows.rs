@@ -358,24 +358,20 @@ fn agent_restart<P: Plane>(net: &Net, start: &StartPlane<'_, P>) {
 
 /// The Service appears while the agent runs, or with the agent's start, as at boot.
 fn early_flows<P: Plane>(net: &Net, start: &StartPlane<'_, P>) {
-    let node = net.name("node");
-    // As a gateway would, this link takes packets for unknown addresses and never answers.
-    sh(&format!("ip -n {node} link add void type veth peer name void-peer"));
-    for command in ["link set void up arp off", "link set void-peer up", "route add 10.96.0.10 dev void"] {
-        sh(&format!("ip -n {node} {command}"));
-    }
+    // Outside the Service range, so no rule drops the early packets. The gateway takes them and never answers.
+    let (ip, echo_address, dns_address) = ("198.51.100.10", "198.51.100.10:81", "198.51.100.10:53");
     let (item, endpoints) = ipv4_service(&[PodState::Ready(1)]);
-    let elsewhere = [(ServiceItem { cluster_ips: vec!["10.96.0.11".into()], ..item }, endpoints)];
+    let elsewhere = [(item.clone(), endpoints.clone())];
+    let services = [(ServiceItem { cluster_ips: vec![ip.into()], ..item }, endpoints)];
     for is_restarted in [false, true] {
         let mut plane = start(&elsewhere);
-        sh(&format!("ip netns exec {node} conntrack -F"));
+        sh(&format!("ip netns exec {} conntrack -F", net.name("node")));
         let request = udp_client(net);
-        request(DNS).unwrap_err();
+        request(dns_address).unwrap_err();
         std::thread::scope(|scope| {
-            let connect = || TcpStream::connect_timeout(&ECHO.parse().unwrap(), Duration::from_secs(20));
+            let connect = || TcpStream::connect_timeout(&echo_address.parse().unwrap(), Duration::from_secs(20));
             let client = scope.spawn(move || net.inside("out", connect));
             poll_until("the first SYN is tracked", || count_flows(net, "tcp", 81), |count| *count == 1);
-            let services = [ipv4_service(&[PodState::Ready(1)])];
             if is_restarted {
                 drop(plane);
                 plane = start(&services);
@@ -383,7 +379,11 @@ fn early_flows<P: Plane>(net: &Net, start: &StartPlane<'_, P>) {
                 plane.update(&services);
             }
             echo(&mut client.join().unwrap().unwrap()).unwrap();
-            poll_until("the UDP flow reaches the pod", || request(DNS).unwrap_or_default(), |answer| answer == "pod1");
+            poll_until(
+                "the UDP flow reaches the pod",
+                || request(dns_address).unwrap_or_default(),
+                |answer| answer == "pod1",
+            );
             drop(plane);
         });
     }

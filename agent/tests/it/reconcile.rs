@@ -135,8 +135,8 @@ async fn incremental_update_writes_only_changes() {
     fixture.apply_delta(&add_endpoint(1));
     fixture.wait_for(|progress| progress.applied == 2).await;
     let last_batch = fixture.kernel.batches.lock().unwrap().last().unwrap().clone();
-    // The Service chain, the endpoint chain, the dispatch rule, and the removal of the reject rule.
-    assert_eq!(last_batch.len(), 4, "{last_batch:#?}");
+    // The Service chain, the endpoint chain, the dispatch rule, the removal of the reject rule, and that of earlier flows.
+    assert_eq!(last_batch.len(), 5, "{last_batch:#?}");
     fixture.apply_delta(&add_endpoint(2));
     fixture.wait_for(|progress| progress.applied == 3).await;
     let last_batch = fixture.kernel.batches.lock().unwrap().last().unwrap().clone();
