@@ -169,6 +169,8 @@ pub struct RunOptions {
     pub wireguard_endpoint: Option<SocketAddr>,
     /// Seconds between WireGuard keepalives, for a node behind NAT; 0 sends none.
     pub wireguard_keepalive_seconds: u16,
+    /// The interface whose address is the node's, unless [`Config::node_ip`] names one.
+    pub node_interface: Option<String>,
     /// Stops the agent after it has handed its traffic over to other nodes.
     pub stop: StopHandle,
 }
@@ -185,6 +187,7 @@ impl Default for RunOptions {
             export_table: 7453,
             wireguard_endpoint: None,
             wireguard_keepalive_seconds: 0,
+            node_interface: None,
             stop: StopHandle::default(),
         }
     }

@@ -25,6 +25,7 @@ pub mod host;
 pub mod host_monitor;
 pub mod kernel;
 mod last_error;
+mod local_socket;
 pub mod metrics;
 pub mod outlier;
 mod packet;

@@ -13,7 +13,7 @@ use fairlead_proto::internal::v1::{
     BoardRequest, BoardResponse, DriftResponse, MemberStatusRequest, NodeReport, ReportNodesRequest,
     ReportNodesResponse,
 };
-use fairlead_proto::v1::{DataplaneQuery, NodeDataplane, PathQuery};
+use fairlead_proto::v1::{BackupStatus, DataplaneQuery, NodeDataplane, PathQuery};
 use fairlead_proto::v1::{DataplaneRequest, DataplaneResponse, MemberStatus, NodeProgress};
 use futures::FutureExt as _;
 use std::collections::BTreeMap;
@@ -46,6 +46,8 @@ pub struct Nodes {
     pub own: Arc<Alarms>,
     /// This server's advertised addresses.
     pub addresses: Addresses,
+    /// This member's scheduled backups.
+    pub(crate) backups: tokio::sync::watch::Sender<BackupStatus>,
 }
 
 /// The node progress and active alarms returned by [`Nodes::overview`].
@@ -63,7 +65,8 @@ impl Nodes {
     #[must_use]
     pub fn new(consensus: Consensus, local: Arc<ProgressTable>) -> Self {
         let (cluster, alarms, own) = (Arc::default(), Arc::default(), consensus.alarms());
-        Self { consensus, local, cluster, alarms, own, addresses: Addresses::default() }
+        let backups = tokio::sync::watch::Sender::default();
+        Self { consensus, local, cluster, alarms, own, addresses: Addresses::default(), backups }
     }
 
     /// Returns the number of nodes connected to this server.
@@ -306,6 +309,7 @@ pub fn own_status(consensus: &Consensus, nodes: &Nodes) -> MemberStatus {
         https_address: nodes.addresses.https.clone(),
         metrics_address: nodes.addresses.metrics.clone(),
         dns_address: nodes.addresses.dns.clone(),
+        backups: Some(nodes.backups.borrow().clone()),
         clock_ms: now_ms(),
         round_trip_us: micros(consensus.round_trip()),
         fsync_us: micros(consensus.disk_latency()),

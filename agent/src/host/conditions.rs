@@ -187,7 +187,15 @@ pub fn service_range(overlaps: &[Overlap], conflicts: &BTreeMap<NamespacedName, 
         false => "ClusterIPs are not allocated there",
     };
     let message = format!("the Service range {} overlaps {}; {effect}", first.range, list.join(", "));
-    affecting(failing(NAME, "Overlap", &message, "give new clusters a --service-cidr that no network uses"), [])
+    affecting(
+        failing(
+            NAME,
+            "Overlap",
+            &message,
+            "create new clusters with `fairlead init --service-cidr` and a range that no network uses",
+        ),
+        [],
+    )
 }
 
 /// Whether the host has a route for Service addresses. `missing` is a destination without one, and the command that adds it.
@@ -223,11 +231,13 @@ pub fn forwarding(
 #[must_use]
 pub fn node_address(removed: Option<IpAddr>) -> HostCondition {
     const NAME: &str = "NodeAddressAssigned";
+    const ADDRESS_REMOVED_FIX: &str = "on that host, run `fairlead join --address auto`, or correct node-ip in \
+                                       /etc/fairlead/agent.toml and restart the agent";
     let Some(ip) = removed else {
         return without_fix(NAME, State::Ok, "Assigned", "no advertised address was removed from the host");
     };
     let message = format!("the host no longer has its node address {ip}, so its pods are unreachable");
-    failing(NAME, "AddressRemoved", &message, "correct or remove --node-ip, then: systemctl restart fairlead-agent")
+    failing(NAME, "AddressRemoved", &message, ADDRESS_REMOVED_FIX)
 }
 
 /// Whether conntrack tolerates TCP segments outside the window.

@@ -3,6 +3,7 @@
 //! [`HostController`] turns host changes into new facts for rule planning, and applies the host settings once the rules
 //! are installed. Both happen before the loop acknowledges a revision.
 
+use super::node_address::{self, Hints};
 use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::host::bridges::{self, HostState};
 use crate::host::conditions::{self, Reporter};
@@ -26,7 +27,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
+
+/// For how long after the agent's start the host may still be bringing its interfaces up.
+const BOOT_TIME: Duration = Duration::from_secs(120);
 
 /// The channels that [`HostController`] reads.
 pub struct Inputs {
@@ -72,6 +77,7 @@ pub struct HostController {
     options: Options,
     inputs: Inputs,
     outputs: Outputs,
+    started: Instant,
     /// The settings that the agent has changed, and the published ports.
     record: Record,
     /// The record as it was last handed to `disk`.
@@ -107,6 +113,7 @@ impl HostController {
             options,
             inputs,
             outputs,
+            started: Instant::now(),
             saved: record.clone(),
             record,
             disk: DiskWorker::new("saving host.json in the state directory".into(), DISK_WAIT),
@@ -275,25 +282,38 @@ impl HostController {
         self.network = Arc::new(network);
     }
 
-    /// If the automatically chosen node address has disappeared, replaces it with the source address of the route to a
-    /// server.
+    /// Lets the automatically chosen node addresses follow the host's.
     fn follow_node_ip(&mut self, servers: &[IpAddr]) {
         let old = *self.outputs.node_ip.borrow();
-        if !self.options.follows_node_ip || old.is_loopback() || self.network.address(old).is_some() {
-            return;
+        let mut new = old;
+        if self.options.follows_node_ip && !old.is_loopback() {
+            let sources: Vec<IpAddr> = servers.iter().copied().filter_map(source_address).collect();
+            let interface = self.options.node_interface.as_deref();
+            let hints = Hints { interface, sources: &sources, is_booting: self.started.elapsed() < BOOT_TIME };
+            new = node_address::primary(old, &self.network, &hints);
         }
-        let of_family = servers.iter().copied().filter(|server| Family::from_ip(*server) == Family::from_ip(old));
-        let mut sources = of_family.filter_map(source_address);
-        if let Some(new) = sources.find(|ip| self.network.address(*ip).is_some()) {
-            tracing::info!(%old, %new, "the node's address changed");
+        let old_second = *self.options.other_node_ip.borrow();
+        let mut new_second = old_second;
+        if self.options.follows_other_node_ip {
+            new_second = node_address::second(old_second, new, &self.network);
+        }
+        if (new, new_second) != (old, old_second) {
+            tracing::info!(%old, %new, second = new_second.map(display), "the node's address changed");
+            self.options.other_node_ip.send_replace(new_second);
+            // This one tells the other tasks of both.
             self.outputs.node_ip.send_replace(new);
         }
+    }
+
+    /// Returns the node's address in the other IP family. The channel of the primary one announces its changes too.
+    pub(crate) fn subscribe_other_node_ip(&self) -> watch::Receiver<Option<IpAddr>> {
+        self.options.other_node_ip.subscribe()
     }
 
     /// Returns the addresses that the node registers with, primary first.
     fn advertised(&self) -> Vec<IpAddr> {
         let mut addresses = vec![*self.outputs.node_ip.borrow()];
-        addresses.extend(self.options.other_node_ip);
+        addresses.extend(*self.options.other_node_ip.borrow());
         addresses
     }
 

@@ -17,6 +17,7 @@ pub mod firewall;
 pub mod forwarding;
 pub(crate) mod hangs;
 mod local_networks;
+pub(crate) mod node_address;
 pub mod overlap;
 mod record;
 mod reverse_path;
@@ -78,8 +79,12 @@ pub struct Options {
     pub(crate) routes_pods: bool,
     /// Whether the node's address was chosen automatically, and may be replaced if it disappears.
     pub(crate) follows_node_ip: bool,
+    /// The interface from which it is chosen, if the administrator has named one.
+    pub(crate) node_interface: Option<String>,
     /// The node's address in the other IP family.
-    pub(crate) other_node_ip: Option<IpAddr>,
+    pub(crate) other_node_ip: channel::Sender<Option<IpAddr>>,
+    /// Whether that one is chosen automatically.
+    pub(crate) follows_other_node_ip: bool,
     /// Where the tables and chains are entered.
     pub(crate) inventory: Inventory,
 }

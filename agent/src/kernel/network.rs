@@ -128,6 +128,23 @@ impl Network {
         self.addresses.iter().find(|address| address.net.addr() == ip)
     }
 
+    pub(crate) fn has_interface(&self, name: &str) -> bool {
+        self.interfaces.values().any(|interface| interface.name == name)
+    }
+
+    /// The first stable address of an interface. One without a subnet comes last, because it is often a floating one.
+    #[must_use]
+    pub fn interface_address(&self, name: &str, family: Family) -> Option<IpAddr> {
+        let is_wanted = |address: &&Address| {
+            address.is_stable
+                && Family::from_ip(address.net.addr()) == family
+                && self.name(address.interface) == Some(name)
+        };
+        let wanted = self.addresses.iter().filter(is_wanted);
+        let first = wanted.min_by_key(|address| address.net.prefix_len() == address.net.max_prefix_len());
+        first.map(|address| address.net.addr())
+    }
+
     /// The host's address in the smallest connected network that contains `ip`.
     #[must_use]
     pub fn connected(&self, ip: IpAddr) -> Option<&Address> {

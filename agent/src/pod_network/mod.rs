@@ -35,7 +35,7 @@ use std::path::PathBuf;
 #[derive(Clone)]
 pub(crate) struct Options {
     pub node: String,
-    pub other_node_ip: Option<IpAddr>,
+    pub other_node_ip: tokio::sync::watch::Receiver<Option<IpAddr>>,
     pub namespace: Option<PathBuf>,
     pub state_dir: PathBuf,
     pub masquerade_all: bool,

@@ -110,7 +110,7 @@ impl PodNetwork {
     async fn sync(&mut self) {
         let network = self.inputs.network.borrow_and_update().clone();
         let mut node_ips = vec![*self.inputs.node_ip.borrow_and_update()];
-        node_ips.extend(self.options.other_node_ip);
+        node_ips.extend(*self.options.other_node_ip.borrow());
         let installer = self.installer.clone();
         let intent = self.intent.clone();
         let options = self.options.clone();
@@ -167,7 +167,7 @@ mod tests {
         let _guard = tracing::subscriber::set_default(subscriber);
         let options = Options {
             node: "n1".into(),
-            other_node_ip: None,
+            other_node_ip: watch::channel(None).1,
             namespace: Some("/nonexistent/namespace".into()),
             state_dir: "/nonexistent/state".into(),
             masquerade_all: false,

@@ -36,6 +36,8 @@ struct Inner {
     progress: Option<watch::Receiver<Progress>>,
     /// The server that the agent is connected to.
     server: Option<String>,
+    /// Why its last stream ended.
+    connection_error: String,
 }
 
 impl Default for AgentStatus {
@@ -111,6 +113,16 @@ impl AgentStatus {
     /// Sets the server that the agent is connected to.
     pub(crate) fn set_server(&self, server: Option<String>) {
         self.inner.locked().server = server;
+    }
+
+    pub(crate) fn set_connection_error(&self, error: String) {
+        self.inner.locked().connection_error = error;
+    }
+
+    /// Returns the server that the agent is connected to, or else why its last stream ended.
+    pub(crate) fn connection(&self) -> Result<String, String> {
+        let inner = self.inner.locked();
+        inner.server.clone().ok_or_else(|| inner.connection_error.clone())
     }
 }
 

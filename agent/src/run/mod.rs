@@ -5,6 +5,7 @@
 
 mod failover;
 pub mod modes;
+mod node_ips;
 mod pod_network;
 mod startup;
 mod workloads;
@@ -24,13 +25,10 @@ use crate::view::store::ViewStore;
 use crate::{announce, host, sync};
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::tasks::Tasks;
-use fairlead_proto::view::NodeView;
 use futures::future::BoxFuture;
 use startup::{StartedDns, Startup};
-use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
-use tokio::net::UdpSocket;
 use tokio_util::sync::CancellationToken;
 
 /// Runs an agent until `cancel` is cancelled. Its rules stay in the kernel afterwards.
@@ -79,13 +77,13 @@ async fn start(config: Config, options: RunOptions, cancel: CancellationToken) -
     // DNS starts first, because the host may need it to resolve the servers' names.
     let dns = start_dns(&config, &options, mode, &certificate, &mut tasks, &cancel).await?;
 
-    let node_ip = resolve_node_ip(&config, &loaded.view).await?;
+    let (node_ip, other_node_ip) = node_ips::resolve(&config, options.node_interface.as_deref(), &loaded.view).await?;
     let namespace = if mode == Mode::DryRun { None } else { config.netns.clone() };
     let cluster = sync::cluster_facts(&config.servers, &loaded.cluster);
     let local_cidrs = if config.cluster_cidrs.is_empty() { &config.pod_cidrs } else { &config.cluster_cidrs };
     let facts = NodeFacts {
         node_name: config.node_name.clone(),
-        node_ips: std::iter::once(node_ip).chain(config.other_node_ip).collect(),
+        node_ips: std::iter::once(node_ip).chain(other_node_ip).collect(),
         names: names.clone(),
         local_cidrs: local_cidrs.clone(),
         service_cidrs: cluster.service_cidrs,
@@ -101,6 +99,7 @@ async fn start(config: Config, options: RunOptions, cancel: CancellationToken) -
         loaded,
         facts,
         node_ip,
+        other_node_ip,
         namespace: namespace.clone(),
         certificate,
         dns,
@@ -224,65 +223,9 @@ fn validate_config(config: &Config) -> Result<(), AgentError> {
     Ok(())
 }
 
-/// Returns the node's address: the configured one, else the source address towards a server, else the one in the saved
-/// view. The last fallback matters when resolving a server's name depends on Services that this agent programs.
-async fn resolve_node_ip(config: &Config, view: &NodeView) -> Result<IpAddr, AgentError> {
-    if let Some(ip) = config.node_ip {
-        return Ok(ip);
-    }
-    let saved_ip = view.nodes.get(&config.node_name).and_then(|node| node.addresses.first()?.parse().ok());
-    match (detect_source_address(&config.servers).await, saved_ip) {
-        (Err(error), Some(ip)) => {
-            tracing::warn!(%error, %ip, "failed to detect the node address; using the saved one");
-            Ok(ip)
-        }
-        (detected, _) => detected,
-    }
-}
-
-/// Returns this host's source address towards the first server that it has a route to.
-async fn detect_source_address(servers: &[String]) -> Result<IpAddr, AgentError> {
-    let mut last_error = String::new();
-    for server in servers {
-        let server = server.split_once("://").map_or(server.as_str(), |(_, rest)| rest);
-        let source_address = async {
-            let target = fairlead_proto::resolve::lookup(server)
-                .await?
-                .into_iter()
-                .next()
-                .ok_or_else(|| std::io::Error::other("the name resolves to no address"))?;
-            let local = if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-            let socket = UdpSocket::bind(local).await?;
-            // Nothing is sent: connecting a UDP socket only chooses the route.
-            socket.connect(target).await?;
-            socket.local_addr()
-        };
-        match source_address.await {
-            Ok(address) => return Ok(address.ip()),
-            Err(error) => last_error = format!("{server}: {error}"),
-        }
-    }
-    Err(AgentError::Config(format!(
-        "failed to detect the node address from the route to a server ({last_error}); set --node-ip"
-    )))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fairlead_proto::v1::{NodeDelta, NodeItem};
-
-    #[tokio::test]
-    async fn node_ip_falls_back_to_saved_view() {
-        let config =
-            Config { node_name: "n".into(), servers: vec!["no.such.host.invalid:1".into()], ..Config::default() };
-        let mut view = NodeView::default();
-        let message = resolve_node_ip(&config, &view).await.unwrap_err().to_string();
-        assert!(message.contains("--node-ip"), "{message}");
-        let node = NodeItem { name: "n".into(), addresses: vec!["192.0.2.9".into()], ..NodeItem::default() };
-        view.fold(&NodeDelta { to: 1, upsert_nodes: vec![node], ..NodeDelta::default() }).unwrap();
-        assert_eq!(resolve_node_ip(&config, &view).await.unwrap(), IpAddr::from([192, 0, 2, 9]));
-    }
 
     #[tokio::test]
     async fn rejects_invalid_config_before_starting() {

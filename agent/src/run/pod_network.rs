@@ -26,7 +26,7 @@ pub(super) async fn start(
     let Some(controller) = &host.controller else { return };
     let options = Options {
         node: config.node_name.clone(),
-        other_node_ip: config.other_node_ip,
+        other_node_ip: controller.subscribe_other_node_ip(),
         namespace: config.netns.clone(),
         state_dir: config.state_dir.clone(),
         masquerade_all: config.masquerade_all,

@@ -4,7 +4,7 @@
 //! back to the sync task, which acknowledges it. The other tasks read the view or the progress, and hand their reports
 //! to the sync task.
 
-use super::{failover, modes, pod_network, workloads};
+use super::{failover, modes, node_ips, pod_network, workloads};
 use crate::config::{Config, RunOptions};
 use crate::diagnostics::inspect::{Inspector, WithInventory};
 use crate::diagnostics::queries::DataplaneQueries;
@@ -21,6 +21,7 @@ use crate::reconcile::consistent_read::KernelReader;
 use crate::reconcile::drift_reports::DriftReports;
 use crate::reconcile::status::Progress;
 use crate::sync::certificate::NodeCertificate;
+use crate::sync::local_diagnosis;
 use crate::sync::{Greeting, SyncClient, new_run_id};
 use crate::view::shared::{ClusterFacts, SharedView};
 use crate::view::store::{SavedState, ViewStore};
@@ -32,11 +33,13 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 /// Time that tasks get to finish at shutdown.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
+/// The agent reports that it has started after this long, even if it is still programming its saved rules.
+const SAVED_RULES_TIMEOUT: Duration = Duration::from_secs(20);
 /// Capacity of the queue of read requests to the reconcile loop.
 const READ_REQUEST_CAPACITY: usize = 4;
 
@@ -49,6 +52,8 @@ pub(super) struct Startup {
     pub loaded: SavedState,
     pub facts: NodeFacts,
     pub node_ip: IpAddr,
+    /// The node's address in the other IP family.
+    pub other_node_ip: Option<IpAddr>,
     /// The network namespace to program, if it is not this process's.
     pub namespace: Option<PathBuf>,
     pub certificate: Arc<NodeCertificate>,
@@ -70,8 +75,9 @@ pub(super) struct StartedDns {
 impl Startup {
     /// Runs the agent on `kernel` until it is cancelled or a task exits.
     pub(super) async fn serve<P: Plane>(self, kernel: Arc<dyn Kernel<P>>) -> Result<(), AgentError> {
-        let Self { config, options, store, loaded, facts, node_ip, namespace, certificate, dns, mut tasks, cancel } =
-            self;
+        let Self { config, options, store, loaded, facts, namespace, certificate, dns, mut tasks, cancel, .. } = self;
+        let (node_ip, other_node_ip) = (self.node_ip, watch::Sender::new(self.other_node_ip));
+        let has_saved_rules = loaded.view.revision > 0;
         let mode = kernel.mode();
         let names = facts.names.clone();
         let node_name = facts.node_name.clone();
@@ -105,10 +111,10 @@ impl Startup {
             namespace: namespace.clone(),
             progress: progress.clone(),
         });
-        let greeting = build_greeting(&config, mode, node_ip);
+        let greeting = build_greeting(&config, mode, node_ip, self.other_node_ip);
 
         // The host comes first, because the features after it report their problems as its conditions.
-        let host_options = host_options(&config, &options, mode, &inventory);
+        let host_options = host_options(&config, &options, mode, &inventory, other_node_ip.clone());
         let host = match mode {
             "dry-run" => Host::unmanaged(node_ip),
             _ => Host::start(host_options, &config.servers, node_ip, &mut tasks, &cancel).await?,
@@ -130,9 +136,12 @@ impl Startup {
             SyncClient::from_parts(greeting, certificate.clone(), shared.clone(), dataplane, store, loaded.cluster)
                 .with_status(status.clone())
                 .with_host(host.node_ip.clone(), host.report)
+                .with_other_node_ip(other_node_ip.subscribe())
                 .with_failover(failover);
         let (sync, local_workloads, probe_link) =
             workloads::start(sync, &config, &shared, host.published, &mut tasks, &cancel)?;
+        let diagnosis = local_diagnosis::serve(config.state_dir.clone(), sync.local_diagnostics(), cancel.clone());
+        tasks.spawn_infallible("local diagnosis", diagnosis);
         let bus = config.workloads.as_ref().map_or(Bus::Off, |settings| settings.systemd.clone());
         tasks.spawn_infallible("shutdown", shutdown::run(options.stop.clone(), bus.clone(), link, cancel.clone()));
         let probes = ProbeController::from_parts(shared.clone(), sync.pod_reports(), node_ip, local_workloads, bus)
@@ -155,17 +164,26 @@ impl Startup {
         let health_checks = HealthChecks::new(shared, node_name, progress.clone(), namespace.clone())
             .with_failing_locally(ejections.failing_locally());
         tasks.spawn_infallible("health", health_checks.run(cancel.clone()));
+        if let Some(opened) = config.opened.clone() {
+            tokio::spawn(report_start(opened, has_saved_rules.then(|| progress.clone())));
+        }
         let switch = modes::clean_previous_modes(mode, namespace, names, prefix_history, progress, cancel.clone());
         tasks.spawn_infallible("switch", switch);
 
-        // Tell the caller that the agent has started.
-        if let Some(opened) = &config.opened {
-            opened.notify_one();
-        }
         let result = tasks.wait().await;
         tasks.drain(SHUTDOWN_TIMEOUT).await;
         Ok(result?)
     }
+}
+
+/// Tells the caller that the agent has started, after the first attempt to program the saved rules, if there are any.
+/// At boot, applications wait for that.
+async fn report_start(opened: Arc<Notify>, progress: Option<watch::Receiver<Progress>>) {
+    if let Some(mut progress) = progress {
+        let attempted = progress.wait_for(|progress| progress.applied > 0 || progress.failed.is_some());
+        let _ = tokio::time::timeout(SAVED_RULES_TIMEOUT, attempted).await;
+    }
+    opened.notify_one();
 }
 
 /// Adds the current chain prefix to those that earlier runs used, and returns them.
@@ -190,13 +208,13 @@ fn advertised_address(listen_address: SocketAddr, node_ip: IpAddr) -> String {
 }
 
 /// Returns how the node introduces itself to the servers.
-fn build_greeting(config: &Config, mode: &str, node_ip: IpAddr) -> Greeting {
+fn build_greeting(config: &Config, mode: &str, node_ip: IpAddr, other_node_ip: Option<IpAddr>) -> Greeting {
     let hello = Hello {
         node_name: config.node_name.clone(),
         mode: mode.to_owned(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         commit: fairlead_proto::build_info::commit().to_owned(),
-        node_ips: std::iter::once(node_ip).chain(config.other_node_ip).map(|ip| ip.to_string()).collect(),
+        node_ips: std::iter::once(node_ip).chain(other_node_ip).map(|ip| ip.to_string()).collect(),
         renew_seconds: config.renew_seconds,
         grace_seconds: config.grace_seconds,
         labels: config.labels.clone().into_iter().collect(),
@@ -210,7 +228,13 @@ fn build_greeting(config: &Config, mode: &str, node_ip: IpAddr) -> Greeting {
     Greeting { hello, servers: config.servers.clone() }
 }
 
-fn host_options(config: &Config, options: &RunOptions, mode: &str, inventory: &Inventory) -> host::Options {
+fn host_options(
+    config: &Config,
+    options: &RunOptions,
+    mode: &str,
+    inventory: &Inventory,
+    other_node_ip: watch::Sender<Option<IpAddr>>,
+) -> host::Options {
     let is_ipvs = mode == "ipvs";
     let has_pod_ranges = !config.pod_cidrs.is_empty() || !config.cluster_cidrs.is_empty();
     host::Options {
@@ -222,8 +246,10 @@ fn host_options(config: &Config, options: &RunOptions, mode: &str, inventory: &I
         is_ipvs,
         routes_pods: is_ipvs && has_pod_ranges,
         // Only an address that was detected on this host is kept up to date.
-        follows_node_ip: config.node_ip.is_none() && config.netns.is_none(),
-        other_node_ip: config.other_node_ip,
+        follows_node_ip: config.node_ip.is_none_or(|ip| ip.is_unspecified()) && config.netns.is_none(),
+        node_interface: options.node_interface.clone(),
+        other_node_ip,
+        follows_other_node_ip: node_ips::is_automatic(config.other_node_ip),
         inventory: inventory.clone(),
     }
 }

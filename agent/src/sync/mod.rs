@@ -9,6 +9,7 @@
 //! not apply, the view is discarded and requested in full, while the kernel keeps its rules.
 
 pub mod certificate;
+pub mod local_diagnosis;
 mod queries;
 mod rotation;
 mod sender;
@@ -16,6 +17,7 @@ mod server_watch;
 mod stream;
 mod updates;
 
+use self::local_diagnosis::LocalDiagnostics;
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::host_monitor::SilentHosts;
 use crate::outlier::Ejections;
@@ -141,6 +143,8 @@ pub struct SyncClient {
     status: Arc<AgentStatus>,
     /// The node's primary address. A change makes the stream reconnect.
     node_ip: watch::Receiver<IpAddr>,
+    /// Its address in the other IP family, which changes together with `node_ip`. `None` if nothing follows it.
+    other_node_ip: Option<watch::Receiver<Option<IpAddr>>>,
     /// The host's conditions, which are sent to the server whenever they change.
     host: watch::Receiver<HostReport>,
     failover: Failover,
@@ -173,6 +177,7 @@ impl SyncClient {
             status: Arc::default(),
             // Placeholders until `with_host`. They have no sender, so they never change.
             node_ip: watch::channel(IpAddr::from([0; 4])).1,
+            other_node_ip: None,
             host: watch::channel(HostReport::default()).1,
             failover: Failover::default(),
         }
@@ -199,6 +204,26 @@ impl SyncClient {
         self.node_ip = node_ip;
         self.host = report;
         self
+    }
+
+    /// Follows the node's address in the other IP family too.
+    #[must_use]
+    pub(crate) fn with_other_node_ip(mut self, other_node_ip: watch::Receiver<Option<IpAddr>>) -> Self {
+        self.other_node_ip = Some(other_node_ip);
+        self
+    }
+
+    /// Returns what answers the queries of this host's administrator, who gets the same reports as a server.
+    pub(crate) fn local_diagnostics(&self) -> LocalDiagnostics {
+        LocalDiagnostics {
+            dataplane: self.dataplane.clone(),
+            ejections: self.failover.ejections.clone(),
+            paths: self.failover.paths.clone(),
+            status: self.status.clone(),
+            certificate: self.certificate.clone(),
+            host: self.host.clone(),
+            workloads: self.workload_report.clone(),
+        }
     }
 
     /// Takes part in fast failover.
@@ -267,6 +292,7 @@ impl SyncClient {
                 mutant::flush();
             }
             let reason = log_end(server, &end, &last_reason);
+            self.status.set_connection_error(format!("{server}: {reason}"));
             // After a stream that was stable, even the same reason is worth logging again.
             last_reason = if started.elapsed() > STABLE_AFTER { String::new() } else { reason };
 

@@ -279,6 +279,10 @@ impl SyncClient {
         let hello = &mut self.greeting.hello;
         let Some(primary_ip) = hello.node_ips.first_mut() else { return };
         let old_ip = std::mem::replace(primary_ip, new_ip.to_string());
+        if let Some(other) = &self.other_node_ip {
+            hello.node_ips.truncate(1);
+            hello.node_ips.extend(other.borrow().map(|ip| ip.to_string()));
+        }
         // The run ID tells the servers whether two streams come from the same agent. A copy of a running VM starts with
         // the original's, and can tell that it differs only once it has its own address.
         if old_ip != new_ip.to_string() {

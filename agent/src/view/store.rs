@@ -107,7 +107,7 @@ impl ViewStore {
             Flock::lock(lock, FlockArg::LockExclusiveNonblock).map_err(|_| StateError::InUse(display_path.clone()))?;
         let mut store =
             Self { directory: directory.to_owned(), log: None, log_bytes: 0, snapshot_bytes: 0, _lock: lock };
-        let loaded = store.load().unwrap_or_else(|error| {
+        let loaded = read_state(directory).unwrap_or_else(|error| {
             tracing::error!(path = display_path, %error, "failed to read the saved view; starting without one until a server sends it");
             SavedState::default()
         });
@@ -168,37 +168,41 @@ impl ViewStore {
         self.snapshot_bytes = bytes.len() as u64;
         Ok(())
     }
+}
 
-    fn load(&self) -> io::Result<SavedState> {
-        let Some(bytes) = read_optional(&self.directory.join(SNAPSHOT_FILE))? else {
-            return Ok(SavedState::default());
-        };
-        let corrupt = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, format!("{SNAPSHOT_FILE}: {reason}"));
-        let mut rest = bytes.strip_prefix(MAGIC).ok_or_else(|| corrupt("unsupported file format or version"))?;
+/// Returns what the agent has saved in `directory`. Like [`read_cluster`], it works while the agent runs.
+///
+/// # Errors
+/// Fails if the snapshot cannot be read or is corrupt.
+pub fn read_state(directory: &Path) -> io::Result<SavedState> {
+    let Some(bytes) = read_optional(&directory.join(SNAPSHOT_FILE))? else {
+        return Ok(SavedState::default());
+    };
+    let corrupt = |reason: &str| io::Error::new(io::ErrorKind::InvalidData, format!("{SNAPSHOT_FILE}: {reason}"));
+    let mut rest = bytes.strip_prefix(MAGIC).ok_or_else(|| corrupt("unsupported file format or version"))?;
+    let record = take_record(&mut rest).ok_or_else(|| corrupt("truncated or corrupt"))?;
+    let cluster = Welcome::decode(record).map_err(|error| corrupt(&error.to_string()))?;
+    let mut view = NodeView::default();
+    let mut more = true;
+    while more {
         let record = take_record(&mut rest).ok_or_else(|| corrupt("truncated or corrupt"))?;
-        let cluster = Welcome::decode(record).map_err(|error| corrupt(&error.to_string()))?;
-        let mut view = NodeView::default();
-        let mut more = true;
-        while more {
-            let record = take_record(&mut rest).ok_or_else(|| corrupt("truncated or corrupt"))?;
-            let delta = NodeDelta::decode(record).map_err(|error| corrupt(&error.to_string()))?;
-            view.fold(&delta).map_err(|error| corrupt(&error.to_string()))?;
-            more = delta.more;
-        }
-        let bytes = read_optional(&self.directory.join(LOG_FILE)).unwrap_or_else(|error| {
-            tracing::error!(%error, "failed to read the delta log");
-            None
-        });
-        let bytes = bytes.unwrap_or_default();
-        let (updates, is_corrupt) = decode_log(&bytes);
-        if is_corrupt {
-            tracing::error!(
-                steps = updates.len(),
-                "the delta log is corrupt; using an older view until a server sends the latest"
-            );
-        }
-        Ok(SavedState { cluster, view: replay(view, &updates) })
+        let delta = NodeDelta::decode(record).map_err(|error| corrupt(&error.to_string()))?;
+        view.fold(&delta).map_err(|error| corrupt(&error.to_string()))?;
+        more = delta.more;
     }
+    let bytes = read_optional(&directory.join(LOG_FILE)).unwrap_or_else(|error| {
+        tracing::error!(%error, "failed to read the delta log");
+        None
+    });
+    let bytes = bytes.unwrap_or_default();
+    let (updates, is_corrupt) = decode_log(&bytes);
+    if is_corrupt {
+        tracing::error!(
+            steps = updates.len(),
+            "the delta log is corrupt; using an older view until a server sends the latest"
+        );
+    }
+    Ok(SavedState { cluster, view: replay(view, &updates) })
 }
 
 /// Decodes the complete updates in the log, and returns whether it is corrupt. A final record that was truncated by a

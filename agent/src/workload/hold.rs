@@ -19,19 +19,16 @@ use crate::workload::local::{LocalWorkload, LocalWorkloads};
 use crate::workload::unit_name::{self, Aliases};
 use containers::ContainerRequest;
 use fairlead_proto::model::workload::WorkloadAnnotations;
-use fairlead_proto::tasks::output_or_log;
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::{Pod, WaitProgrammedRequest};
 use fairlead_proto::view::NamespacedName;
 use std::io;
-use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt as _, AsyncReadExt as _, AsyncWriteExt as _, BufReader};
-use tokio::net::{UnixListener, UnixStream};
+use tokio::net::UnixStream;
 use tokio::sync::watch;
-use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
@@ -129,48 +126,11 @@ pub(crate) async fn serve_with_sources(
     engines: EngineLink,
     cancel: CancellationToken,
 ) {
-    let listener = match listen(&path) {
-        Ok(listener) => listener,
-        Err(error) => {
-            tracing::warn!(%error, path = %path.display(), "failed to listen on the hold socket; `fairlead agent hold` will not work");
-            return cancel.cancelled().await;
-        }
-    };
-    let mut requests = JoinSet::new();
-    let mut is_failing = false;
-    loop {
-        tokio::select! {
-            () = cancel.cancelled() => break,
-            accepted = listener.accept(), if requests.len() < MAX_CONCURRENT_REQUESTS => match accepted {
-                Ok((stream, _)) => {
-                    is_failing = false;
-                    requests.spawn(serve_connection(stream, context.clone(), aliases.clone(), engines.clone()));
-                }
-                // Probably out of file descriptors; retry shortly.
-                Err(error) => {
-                    if !is_failing {
-                        tracing::warn!(%error, "failed to accept a hold request; will retry");
-                    }
-                    is_failing = true;
-                    tokio::time::sleep(Duration::from_millis(100)).await;
-                }
-            },
-            Some(joined) = requests.join_next() => drop(output_or_log("hold request", joined)),
-        }
+    let handle = |stream| serve_connection(stream, context.clone(), aliases.clone(), engines.clone());
+    if let Err(error) = crate::local_socket::serve(&path, MAX_CONCURRENT_REQUESTS, handle, &cancel).await {
+        tracing::warn!(%error, path = %path.display(), "failed to listen on the hold socket; `fairlead agent hold` will not work");
+        cancel.cancelled().await;
     }
-    // The next agent replaces a socket that is left behind.
-    let _ = std::fs::remove_file(&path);
-}
-
-fn listen(path: &Path) -> io::Result<UnixListener> {
-    // The lock on the state directory guarantees that no other agent is using an existing socket.
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let listener = UnixListener::bind(path)?;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600))?;
-    Ok(listener)
 }
 
 async fn serve_connection(

@@ -75,6 +75,11 @@ impl WorkloadReporter {
         self.inner.locked().events.push_front(event);
     }
 
+    /// Returns the report, if the workloads have been discovered.
+    pub(crate) fn latest(&self) -> Option<WorkloadReport> {
+        self.inner.locked().latest.clone()
+    }
+
     /// Marks the report as unsent, so that a new stream sends it again.
     pub fn resend(&self) {
         self.inner.locked().is_sent = false;

@@ -2,11 +2,12 @@
 //! from flags, environment variables and the TOML file.
 
 use crate::daemon::hold::HoldArgs;
-use crate::daemon::{cancel_on_signal, dns_flags, stop_agent_on_signal, systemd};
+use crate::daemon::{cancel_on_signal, dns_flags, stop_agent_on_signal};
 use crate::options::GlobalOptions;
 use crate::options::LogFormat;
 use crate::options::host_name;
 use crate::options::settings;
+use crate::system::notify;
 use crate::telemetry;
 use crate::telemetry::Settings;
 use anyhow::Context as _;
@@ -49,9 +50,13 @@ pub struct AgentArgs {
     /// /var/lib/fairlead/agent]
     #[arg(long, global = true, env = "FAIRLEAD_STATE_DIR")]
     state_dir: Option<PathBuf>,
-    /// Address of this node, or one per IP family for dual-stack [default: the source address towards the first server]
+    /// Address of this node, or one per IP family for dual-stack; 0.0.0.0 and :: leave the choice in that family to the
+    /// agent [default: the source address towards the first server]
     #[arg(long, env = "FAIRLEAD_NODE_IP", value_name = "IP[,IP]")]
     node_ip: Option<String>,
+    /// Interface whose address is this node's, unless --node-ip names one; for IPv6, also set --node-ip ::
+    #[arg(long, env = "FAIRLEAD_NODE_INTERFACE", value_name = "NAME")]
+    node_interface: Option<String>,
     /// Address range of all pods in the cluster, one per IP family. Traffic to a ClusterIP from outside it is
     /// masqueraded
     #[arg(long, env = "FAIRLEAD_CLUSTER_CIDR", value_name = "CIDR[,CIDR]")]
@@ -266,7 +271,7 @@ pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()>
         let agent_status = liveness.clone();
         async move { agent_status.is_alive().await }
     };
-    tokio::spawn(systemd::run_notifier(ready, is_alive, move || status.status_line(), cancel.clone()));
+    tokio::spawn(notify::run_notifier(ready, is_alive, move || status.status_line(), cancel.clone()));
     let render =
         telemetry::install_metrics(&[fairlead_agent::metrics::METRICS, fairlead_server_dns::metrics::METRICS])?;
     metrics::gauge!("fairlead_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
@@ -286,7 +291,7 @@ pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()>
 async fn run_dns_standby(config: Config, options: RunOptions) -> anyhow::Result<()> {
     let (ready, cancel) = (Arc::new(Notify::new()), cancel_on_signal()?);
     let status = || "answers DNS queries while the agent is not running".to_owned();
-    tokio::spawn(systemd::run_notifier(ready.clone(), || async { true }, status, cancel.clone()));
+    tokio::spawn(notify::run_notifier(ready.clone(), || async { true }, status, cancel.clone()));
     Ok(fairlead_agent::run_dns_standby(Config { opened: Some(ready), ..config }, options, cancel).await?)
 }
 
@@ -314,6 +319,7 @@ fn run_options(args: &AgentArgs, file: &AgentArgs) -> anyhow::Result<RunOptions>
     options.wireguard_endpoint = args.wireguard_endpoint.or(file.wireguard_endpoint);
     options.wireguard_keepalive_seconds = args.wireguard_keepalive.or(file.wireguard_keepalive).unwrap_or(0);
     options.export_table = args.export_table.or(file.export_table).unwrap_or(options.export_table);
+    options.node_interface = args.node_interface.clone().or_else(|| file.node_interface.clone());
     options.dns = Some(DnsOptions {
         listen,
         server,

@@ -5,7 +5,7 @@ pub mod dev;
 mod dns_flags;
 mod hold;
 pub mod server;
-mod systemd;
+mod server_address;
 
 use fairlead_agent::shutdown::StopHandle;
 use std::io::IsTerminal as _;

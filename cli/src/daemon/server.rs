@@ -1,12 +1,13 @@
 //! The `fairlead server` command. Builds the server's configuration from flags, environment variables and the TOML
 //! file.
 
-use crate::daemon::{cancel_on_signal, dns_flags, systemd};
+use crate::daemon::{cancel_on_signal, dns_flags, server_address};
 use crate::options::GlobalOptions;
 use crate::options::LogFormat;
 use crate::options::host_name;
 use crate::options::service_cidr::service_cidr;
 use crate::options::settings;
+use crate::system::notify;
 use crate::telemetry;
 use crate::telemetry::Settings;
 use anyhow::Context as _;
@@ -75,6 +76,10 @@ pub struct ServerArgs {
     /// entry in --initial-cluster [default: derived from --listen-peer]
     #[arg(long, env = "FAIRLEAD_ADVERTISE_PEER", value_name = "HOST:PORT")]
     advertise_peer: Option<String>,
+    /// Interface whose address replaces the advertised one, also in --listen-dns, once the host has lost that. Only a
+    /// cluster of one host follows it; any other server fails, and names the command that moves it
+    #[arg(long, env = "FAIRLEAD_ADVERTISE_INTERFACE", value_name = "NAME")]
+    advertise_interface: Option<String>,
     /// Founding members with their peer addresses, as comma-separated NAME=HOST:PORT pairs. Must include this member
     /// and be the same on all of them [default: this member alone]
     #[arg(long, env = "FAIRLEAD_INITIAL_CLUSTER")]
@@ -200,9 +205,11 @@ pub async fn main(global: &GlobalOptions, args: ServerArgs) -> anyhow::Result<()
     let insecure = global.insecure || file.insecure;
     let tls = if insecure { None } else { Some(tls_config(&args, &file)?) };
     let join = args.join.clone().or_else(|| file.join.clone());
-    let (options, ready) = (run_options(&args, &file)?, Arc::new(Notify::new()));
-    let config = fairlead_server::Config { tls, join, opened: Some(ready.clone()), ..build_config(args, file)? };
+    let interface = args.advertise_interface.clone().or_else(|| file.advertise_interface.clone());
+    let (mut options, ready) = (run_options(&args, &file)?, Arc::new(Notify::new()));
+    let mut config = fairlead_server::Config { tls, join, opened: Some(ready.clone()), ..build_config(args, file)? };
     let cancel = cancel_on_signal()?;
+    server_address::follow(interface, &mut config, &mut options, &cancel)?;
     let (started, consensus) = oneshot::channel();
     let running: Arc<OnceLock<Consensus>> = Arc::default();
     let (consensus_slot, status_source) = (running.clone(), running.clone());
@@ -223,7 +230,7 @@ pub async fn main(global: &GlobalOptions, args: ServerArgs) -> anyhow::Result<()
     };
     let render_status =
         move || status_source.get().map_or_else(|| "waiting for the other members".to_owned(), status_line);
-    tokio::spawn(systemd::run_notifier(ready, is_alive, render_status, cancel.clone()));
+    tokio::spawn(notify::run_notifier(ready, is_alive, render_status, cancel.clone()));
     let result = fairlead_server::run_with(config, options, cancel, Some(started)).await.context("server");
     telemetry.shutdown().await;
     result

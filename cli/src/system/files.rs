@@ -3,12 +3,20 @@
 use fairlead_proto::fs::AtomicFile;
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind, Read};
-use std::os::unix::fs::{PermissionsExt as _, fchown};
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown};
 use std::path::{Path, PathBuf};
 
 /// Creates or replaces a file atomically. Unprivileged daemons must be able to read it, whatever the umask.
 pub fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     replace_with(path, bytes, 0o644, None)
+}
+
+/// Like [`replace`], but a file that only its group may read, such as one with a token, stays that way.
+pub fn replace_keeping_access(path: &Path, bytes: &[u8]) -> io::Result<()> {
+    match path.metadata() {
+        Ok(old) if old.gid() != 0 => replace_with(path, bytes, old.mode() & 0o777, Some(old.gid())),
+        _ => replace(path, bytes),
+    }
 }
 
 /// Like [`replace`], with a mode and optionally a group ID.

@@ -2,4 +2,9 @@
 
 pub mod command;
 pub mod files;
+pub mod lock;
+pub mod notify;
 pub mod systemd;
+
+/// The file in which `init` and `join` record a set-up.
+pub const SETUP_RECORD: &str = "/var/lib/fairlead/setup.json";

@@ -18,12 +18,18 @@ pub struct Unit(String);
 
 impl Unit {
     pub fn read(name: &str) -> anyhow::Result<Self> {
-        systemctl(&["show", "--property=LoadState,UnitFileState,ActiveState,SubState", "--", name]).map(Self)
+        systemctl(&["show", "--property=LoadState,UnitFileState,ActiveState,SubState,InvocationID", "--", name])
+            .map(Self)
     }
 
     /// Returns whether a property has a value, given as `NAME=VALUE`.
     pub fn has(&self, property: &str) -> bool {
         self.0.lines().any(|line| line == property)
+    }
+
+    /// Returns the ID of the unit's latest start, by which its log can be selected.
+    pub fn invocation(&self) -> Option<&str> {
+        self.0.lines().find_map(|line| line.strip_prefix("InvocationID=")).filter(|id| !id.is_empty())
     }
 
     /// Returns false if the unit is missing or masked.

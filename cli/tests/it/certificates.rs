@@ -113,7 +113,7 @@ fn ansible_status(cluster: &Cluster) -> String {
 /// Checks that node `a1` reports `cause` and the remedy, and that a new token brings it back.
 fn assert_reports_and_rejoins(cluster: &Cluster, used_token: &str, cause: &str) {
     let agent = start_agent(cluster, &mut agent_command(cluster, Some(used_token)));
-    for fragment in [cause, "restart the agent with --token", "the join token is not valid"] {
+    for fragment in [cause, "token create --print-join-command", "the join token is not valid"] {
         wait_for_log(&agent, fragment);
     }
     assert_eq!(ansible_status(cluster), "rejected");

@@ -9,8 +9,8 @@ use std::error::Error;
 use std::io;
 use x509_parser::prelude::{FromDer as _, X509Certificate};
 
-const NODE_REMEDY: &str = "create a join token with `fairlead token create` and restart the agent with --token or \
-     --token-file, or run the Ansible playbook fairlead.fairlead.site; the node keeps its rules and state";
+const NODE_REMEDY: &str = "on a server, run `fairlead token create --print-join-command`, and run its output on this \
+     host; with Ansible, run the playbook site instead, and after a manual set-up give the agent the token as token-file";
 const MEMBER_REMEDY: &str =
     "a member renews its own certificates, so check its log, or remove it and join it again with a new token";
 const USER_REMEDY: &str = "ask an administrator to issue a new one with `fairlead user create`, or use the current \

@@ -138,6 +138,9 @@ pub struct RunOptions {
     pub timing: Timing,
     /// This member's peer address, if it is not the one in the initial cluster.
     pub advertise_peer: Option<String>,
+    /// Set if nobody chose `advertise_peer`. The member then moves to it only in a cluster of one host, and otherwise
+    /// fails to start with this message.
+    pub move_error: Option<String>,
     /// The age recipients of scheduled backups; `None` leaves them unencrypted.
     pub backup_recipients: Option<Recipients>,
 }

@@ -5,15 +5,18 @@
 
 use crate::raft::Consensus;
 use crate::runtime::alarms::Alarms;
+use crate::runtime::time::now_ms;
 use crate::storage::backup;
 use crate::storage::encryption::Recipients;
 use fairlead_proto::fs::AtomicFile;
+use fairlead_proto::v1::BackupStatus;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 const SUFFIX: &str = ".snapshot";
@@ -24,6 +27,8 @@ const PARTIAL_SUFFIX: &str = ".partial";
 const TIME_FORMAT: &str = "%Y%m%dT%H%M%SZ";
 /// The maximum and minimum interval between checks for whether a backup is due.
 const CHECK_INTERVAL_BOUNDS: (Duration, Duration) = (Duration::from_secs(60), Duration::from_secs(1));
+/// The longest time until another attempt, after one that failed because the member had no quorum or no cluster yet.
+const QUORUM_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Timeout for the linearizable read that confirms that the state is current.
 const QUORUM_READ_TIMEOUT: Duration = Duration::from_secs(5);
 /// A backup that takes this long raises the alarm.
@@ -97,17 +102,21 @@ fn backups_to_prune(backups: Vec<BackupFile>, keep: usize, now: jiff::Timestamp)
 
 /// Writes unencrypted backups on schedule until cancelled, and raises the `backup` alarm while they fail or hang.
 pub async fn run(consensus: Consensus, schedule: Schedule, alarms: Arc<Alarms>, cancel: CancellationToken) {
-    run_with(consensus, schedule, None, alarms, cancel).await;
+    run_with(consensus, schedule, None, alarms, watch::Sender::default(), cancel).await;
 }
 
-/// Like [`run`], but encrypts the backups if there are `recipients`.
+/// Like [`run`], but encrypts the backups if there are `recipients`, and keeps `status` up to date.
 pub(crate) async fn run_with(
     consensus: Consensus,
     schedule: Schedule,
     recipients: Option<Recipients>,
     alarms: Arc<Alarms>,
+    status: watch::Sender<BackupStatus>,
     cancel: CancellationToken,
 ) {
+    let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
+    let directory = schedule.folder.display().to_string();
+    status.send_replace(BackupStatus { directory, interval_ms: millis(schedule.every), newest_ms: 0 });
     // A file does not show its recipients, and they may have changed since an earlier run wrote it.
     let mut can_reuse = recipients.is_none();
     let check_interval = (schedule.every / 10).clamp(CHECK_INTERVAL_BOUNDS.1, CHECK_INTERVAL_BOUNDS.0);
@@ -125,38 +134,66 @@ pub(crate) async fn run_with(
             () = report_stall => continue,
             result = back_up_if_due(&consensus, &schedule, recipients.clone(), can_reuse) => result,
         };
-        can_reuse |= result == Ok(true);
-        alarms.set("backup", result.err().map(alarm_message));
+        let set_age = |age| status.send_modify(|status| status.newest_ms = now_ms().saturating_sub(millis(age)));
+        let (problem, delay) = match result {
+            Ok(Attempt::NotDue { age }) => {
+                set_age(age);
+                (None, check_interval)
+            }
+            Ok(Attempt::Saved) => {
+                can_reuse = true;
+                set_age(Duration::ZERO);
+                (None, check_interval)
+            }
+            Ok(Attempt::NoCluster) => (None, QUORUM_RETRY_DELAY),
+            Ok(Attempt::NoQuorum(reason)) => (Some(reason), QUORUM_RETRY_DELAY),
+            Err(error) => (Some(error), check_interval),
+        };
+        alarms.set("backup", problem.map(alarm_message));
         tokio::select! {
             () = cancel.cancelled() => return,
-            () = tokio::time::sleep(check_interval) => {}
+            () = tokio::time::sleep(delay) => {}
         }
     }
 }
 
-/// Writes a backup if one is due, and returns whether it was. With `can_reuse`, the newest file stands in for a backup
-/// of the same revision.
+/// How an attempt to back up has ended, unless it was with an error of the disk.
+enum Attempt {
+    /// The cluster is not initialized yet, or this member has not received it.
+    NoCluster,
+    /// The newest backup has this age.
+    NotDue {
+        age: Duration,
+    },
+    NoQuorum(String),
+    Saved,
+}
+
+/// Writes a backup if one is due. With `can_reuse`, the newest file stands in for a backup of the same revision.
 async fn back_up_if_due(
     consensus: &Consensus,
     schedule: &Schedule,
     recipients: Option<Recipients>,
     can_reuse: bool,
-) -> Result<bool, String> {
+) -> Result<Attempt, String> {
     let cluster = consensus.local_snapshot().state.settings().cluster_id.clone();
     if cluster.is_empty() {
-        return Ok(false); // The cluster is not initialized yet.
+        return Ok(Attempt::NoCluster);
     }
     let naming = BackupNaming::new(&cluster, &consensus.status().name);
     let folder = schedule.folder.clone();
     let (listed_folder, listed_naming, is_encrypted) = (folder.clone(), naming.clone(), recipients.is_some());
     let (newest, least_age) = off_runtime(move || find_newest(&listed_folder, &listed_naming, is_encrypted)).await?;
-    if least_age.is_some_and(|age| age < schedule.every) {
-        return Ok(false);
+    if let Some(age) = least_age.filter(|age| *age < schedule.every) {
+        return Ok(Attempt::NotDue { age });
     }
-    let confirmed = tokio::time::timeout(QUORUM_READ_TIMEOUT, consensus.read()).await;
-    confirmed
-        .map_err(|_| "timed out waiting for a quorum to confirm that the state is current".to_owned())?
-        .map_err(|error| error.to_string())?;
+    match tokio::time::timeout(QUORUM_READ_TIMEOUT, consensus.read()).await {
+        Ok(Ok(_)) => {}
+        Ok(Err(error)) => return Ok(Attempt::NoQuorum(error.to_string())),
+        Err(_) => {
+            return Ok(Attempt::NoQuorum("timed out waiting for a quorum to confirm that the state is current".into()));
+        }
+    }
     let (snapshot, position) = consensus.snapshot_with_position();
     let revision = snapshot.state.revision();
     let keep = schedule.keep;
@@ -181,7 +218,7 @@ async fn back_up_if_due(
         }
         Ok(())
     };
-    off_runtime(work).await.map(|()| true)
+    off_runtime(work).await.map(|()| Attempt::Saved)
 }
 
 async fn off_runtime<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, String> {

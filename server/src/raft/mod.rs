@@ -36,6 +36,7 @@ pub(crate) mod timing;
 pub use propose::ProposeError;
 pub use read::ReadError;
 pub use service::PeerApi;
+pub(crate) use start::Advertising;
 pub use start::{ConsensusConfig, StartError};
 pub use timing::{Timing, TimingError};
 

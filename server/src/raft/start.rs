@@ -140,6 +140,15 @@ pub enum StartError {
     Raft(String),
 }
 
+/// The peer address that a member asks the others to dial.
+#[derive(Default)]
+pub(crate) struct Advertising {
+    /// `None` for the one in `initial_cluster`.
+    pub address: Option<String>,
+    /// If set, the member fails with this message instead of leaving the address at which other hosts know it.
+    pub move_error: Option<String>,
+}
+
 impl Consensus {
     /// Starts a member. Returns once storage is open and peers can reach it; elections continue in the background.
     ///
@@ -148,23 +157,28 @@ impl Consensus {
     /// # Errors
     /// See [`StartError`].
     pub async fn start(config: ConsensusConfig, api: Arc<dyn PeerApi>) -> Result<Self, StartError> {
-        Self::start_advertising(config, None, api).await
+        Self::start_advertising(config, Advertising::default(), api).await
     }
 
-    /// Like [`Self::start`]. `advertise_peer` is this member's peer address, if it is not the one in `initial_cluster`.
+    /// Like [`Self::start`], for a member that may have another peer address than the one in `initial_cluster`.
     pub(crate) async fn start_advertising(
         config: ConsensusConfig,
-        advertise_peer: Option<String>,
+        advertising: Advertising,
         api: Arc<dyn PeerApi>,
     ) -> Result<Self, StartError> {
         if config.joined.is_none() {
             validate_initial_cluster(&config)?;
         }
-        let advertised = advertised_address(&config, advertise_peer)?;
+        let advertised = advertised_address(&config, advertising.address)?;
         let address = config.listen_peer;
         let listener = ListenSocket::open(address).await;
         let listener = listener.map_err(|error| StartError::Listen { address, error })?;
         let (mut storage, peers, greeter) = open_data_dir(&config, advertised).await?;
+        if let Some(error) = advertising.move_error
+            && is_move_noticed(&config, &storage, &peers, &greeter.advertised)
+        {
+            return Err(StartError::Founding(error));
+        }
         let mut former = recover::read_former_fingerprints(&config.data_dir)
             .map_err(|error| StartError::Founding(error.to_string()))?;
         former.retain(|candidate| candidate != peers.fingerprint());
@@ -362,6 +376,14 @@ async fn open_data_dir(
     let versions = storage.data_versions.clone();
     let greeter = Greeter::new(config.id(), advertised, configured, peers.clone(), config.transport.clone(), versions);
     Ok((storage, peers, Arc::new(greeter)))
+}
+
+/// Returns whether `advertised` is a new address for this member, in a cluster that has other hosts.
+fn is_move_noticed(config: &ConsensusConfig, storage: &Storage, peers: &Peers, advertised: &str) -> bool {
+    let is_move = peers.members().get(&config.id()).is_some_and(|own| own.peer_address != advertised);
+    let (_, snapshots) = storage.machine.subscribe();
+    let has_other_nodes = snapshots.borrow().state.count_of(fairlead_proto::v1::Kind::Node) > 1;
+    is_move && (has_other_nodes || !peers.other_ids().is_empty())
 }
 
 /// Returns the cluster identity of a member that did not join. `listed` is the one that its flags give.

@@ -36,8 +36,8 @@ use crate::kube::RestApi;
 use crate::maintenance::quota::QuotaGate;
 use crate::maintenance::{backups, quota};
 use crate::metrics;
-use crate::raft::Consensus;
 use crate::raft::proposer::Proposer;
+use crate::raft::{Advertising, Consensus};
 use crate::runtime::metrics::RenderMetrics;
 use crate::sync::cache_updater;
 use crate::sync::members;
@@ -120,9 +120,10 @@ async fn serve(
         joined = load_or_join(&config, &consensus_config, &tls_context) => joined?,
         () = cancel.cancelled() => return Ok(()),
     };
+    let advertising = Advertising { address: options.advertise_peer.clone(), move_error: options.move_error.clone() };
     // A member without data waits here for the other members, so this must be cancellable.
     let consensus = tokio::select! {
-        started = Consensus::start_advertising(consensus_config, options.advertise_peer.clone(), peer_api.clone()) => started?,
+        started = Consensus::start_advertising(consensus_config, advertising, peer_api.clone()) => started?,
         () = cancel.cancelled() => return Ok(()),
     };
     dns_consensus.send_replace(Some(consensus.clone()));
@@ -324,8 +325,8 @@ fn spawn_maintenance(
     );
     if let Some(schedule) = config.backups.clone() {
         let recipients = options.backup_recipients.clone();
-        let backup_task =
-            backups::run_with(consensus.clone(), schedule, recipients, nodes.own.clone(), serving.clone());
+        let (alarms, status) = (nodes.own.clone(), nodes.backups.clone());
+        let backup_task = backups::run_with(consensus.clone(), schedule, recipients, alarms, status, serving.clone());
         tasks.spawn_infallible("backups", backup_task);
     }
     quota_gate

@@ -113,6 +113,42 @@ pub fn inspect_with(path: &Path, identities: &Identities) -> io::Result<BackupIn
     })
 }
 
+/// What a server that starts from a backup has to be configured with.
+#[derive(Clone, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct SavedCluster {
+    /// The Service range, or one per IP family separated by a comma.
+    pub service_cidr: String,
+    /// The names and peer addresses of the members. In a restored data directory, these are the new cluster's.
+    pub members: Vec<(String, String)>,
+}
+
+impl SavedCluster {
+    /// Reads and verifies a backup, which may be encrypted to one of `identities`.
+    ///
+    /// # Errors
+    /// See [`inspect_with`].
+    pub fn from_backup(path: &Path, identities: &Identities) -> io::Result<Self> {
+        let state = read(path, identities)?.snapshot.state;
+        let members = state.members().map(|member| (member.name.clone(), member.peer_address.clone()));
+        Ok(Self { service_cidr: state.settings().service_cidr.clone(), members: members.collect() })
+    }
+
+    /// Reads a data directory that [`restore_data_dir`] has filled. Returns `None` for any other.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or corrupt.
+    pub fn from_data_dir(data_dir: &Path) -> io::Result<Option<Self>> {
+        if read_restore_id(data_dir)?.is_none() {
+            return Ok(None);
+        }
+        let Backup { meta, snapshot, .. } = read(&data_dir.join("snapshot/current"), &Identities::default())?;
+        let members = meta.last_membership.membership().nodes();
+        let members = members.map(|(_, member)| (member.name.clone(), member.peer_address.clone()));
+        Ok(Some(Self { service_cidr: snapshot.state.settings().service_cidr.clone(), members: members.collect() }))
+    }
+}
+
 /// A decoded backup. Its size and hash are those of the plaintext, so that members may restore from different copies.
 struct Backup {
     meta: SnapshotMeta,

@@ -2,7 +2,8 @@
 
 use fairlead_server_dns::NODE_LOCAL_ADDRESS;
 use fairlead_server_dns::host_resolvers::resolv_conf::{ResolvConf, Server};
-use fairlead_server_dns::host_resolvers::{HostFiles, RESOLV_CONF};
+use fairlead_server_dns::host_resolvers::resolved_conf::ResolvedConf;
+use fairlead_server_dns::host_resolvers::{DROP_IN, HostFiles, RESOLV_CONF};
 use std::net::SocketAddr;
 use std::path::Path;
 
@@ -26,6 +27,14 @@ impl HostConfig {
             name_servers.extend(parse(files.resolved_uplinks.as_deref()).servers);
         }
         Ok(Self { name_servers, search: search.unwrap_or_default() })
+    }
+
+    /// Returns what `fairlead dns install` has configured. It is empty on a host that is not set up.
+    pub(super) fn as_installed(files: &HostFiles) -> Self {
+        let ResolvConf { servers: mut name_servers, search, .. } =
+            ResolvConf::parse(files.installed_copy.as_deref().unwrap_or_default());
+        name_servers.extend(ResolvedConf::parse(files.resolved_config(DROP_IN)).servers);
+        Self { name_servers, search: search.unwrap_or_default() }
     }
 
     /// Returns whether a name server is the node-local address or the agent's `listener`.

@@ -61,7 +61,12 @@ fn plan_host_lookups(
         Ok(config) => config,
         Err(error) => return (Vec::new(), skip(&name, LookupOutcome::NotExamined, &error)),
     };
+    let installed = HostConfig::as_installed(files);
+    let lost = |name: &str| skip(name, LookupOutcome::Failed, "another program has undone `fairlead dns install`");
     if !config.uses_node_local_dns(listener) {
+        if installed.uses_node_local_dns(listener) {
+            return (Vec::new(), lost(&name));
+        }
         let reason = "node-local DNS is not among its name servers";
         return (Vec::new(), skip(&name, LookupOutcome::NotConfigured, reason));
     }
@@ -72,6 +77,9 @@ fn plan_host_lookups(
     };
     if config.searches(&suffix) {
         return (vec![name, short_name], Vec::new());
+    }
+    if installed.searches(&suffix) {
+        return (vec![name], lost(&short_name));
     }
     (vec![name], skip(&short_name, LookupOutcome::NotConfigured, &format!("its search list lacks {suffix}")))
 }
@@ -134,6 +142,18 @@ mod tests {
         let foreign = Ok("nameserver 192.0.2.53\nsearch default.svc.cluster.test svc.cluster.test\n");
         assert_eq!(plan("default", foreign), (vec![], vec![(name.clone(), LookupOutcome::NotConfigured)]));
         assert_eq!(plan("default", Err("permission denied")), (vec![], vec![(name, LookupOutcome::NotExamined)]));
+    }
+
+    #[test]
+    fn set_up_that_another_program_has_undone_is_a_failure() {
+        let query = ResolveQuery { namespace: "default".into(), name: "web".into(), domain: "test".into() };
+        let installed_copy = Some("nameserver 169.254.74.53\nsearch default.svc.test\n".into());
+        for current in ["nameserver 192.0.2.53\n", "nameserver 169.254.74.53\nsearch example.com\n"] {
+            let resolv_conf = Some(current.into());
+            let files = HostFiles { resolv_conf, installed_copy: installed_copy.clone(), ..HostFiles::default() };
+            let (_, skipped) = plan_host_lookups(&query, &files, None);
+            assert_eq!(skipped.iter().map(NameLookup::outcome).collect::<Vec<_>>(), [LookupOutcome::Failed]);
+        }
     }
 
     #[test]

@@ -304,7 +304,7 @@ fn condition(bridges: &[Bridge], obstacle: Option<Obstacle<'_>>, forwarded: &[Na
         bridge.name
     );
     let (reason, message, fix) = match obstacle {
-        Obstacle::Unmanaged => ("BridgeNetfilter", problem, "run the agent without --host-network off"),
+        Obstacle::Unmanaged => ("BridgeNetfilter", problem, "remove host-network from /etc/fairlead/agent.toml"),
         Obstacle::Error(error) => ("InstallFailed", format!("{problem} ({error})"), "correct the error"),
     };
     let fix = format!(

@@ -96,7 +96,7 @@ impl Monitor {
             return Some(warning(
                 "InstallFailed",
                 &message,
-                "correct the error, or run the agent with --listen-dns off",
+                "correct the error, or set listen-dns = \"off\" in /etc/fairlead/agent.toml",
             ));
         }
         // Another program may have changed the counts too, so only a run that leaves them alone confirms them.

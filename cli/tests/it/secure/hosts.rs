@@ -5,7 +5,7 @@ use crate::common::{Cluster, eventually, service};
 use fairlead_proto::tls::Credentials;
 use fairlead_proto::token::JoinToken;
 use fairlead_proto::v1::hosts_client::HostsClient;
-use fairlead_proto::v1::{ExposeRequest, HostRequest, PreflightRequest};
+use fairlead_proto::v1::{ExposeChange, ExposeRequest, HostRequest, PreflightRequest};
 use std::path::Path;
 use tokio::runtime::Runtime;
 use tonic::Code;
@@ -26,7 +26,7 @@ fn preflight_names_the_obstacle_and_keeps_the_token() {
     let mut ask = |token: &str, role: &str, name: &str, address: &str, ports: &[u32]| {
         let JoinToken { id: token_id, secret: token_secret, .. } = token.parse().unwrap();
         let (role, name, address, ports) = (role.into(), name.into(), address.into(), ports.to_vec());
-        let request = PreflightRequest { token_id, token_secret, role, name, address, ports };
+        let request = PreflightRequest { token_id, token_secret, role, name, address, ports, is_node: false };
         runtime
             .block_on(hosts.preflight(request))
             .map(tonic::Response::into_inner)
@@ -63,7 +63,8 @@ fn node_exposes_where_allowed_and_leaves_under_its_own_name_only() {
 
     let mut expose = |name: &str| {
         let (namespace, name, protocol) = ("default".into(), name.into(), "TCP".into());
-        let request = ExposeRequest { namespace, name, port: 80, protocol, node: "b".into() };
+        let request =
+            ExposeRequest { namespace, name, port: 80, protocol, node: "b".into(), ..ExposeRequest::default() };
         runtime
             .block_on(hosts.expose(request))
             .map(|response| response.into_inner().service)
@@ -77,6 +78,16 @@ fn node_exposes_where_allowed_and_leaves_under_its_own_name_only() {
     assert!(created.is_some() && expose("web").unwrap() == created);
     assert!((1..32).all(|index| expose(&format!("web-{index}")).is_ok()));
     assert_eq!(expose("one-too-many"), Err(Code::PermissionDenied));
+
+    let mut change_port = |change: ExposeChange, port| {
+        let (namespace, name, protocol) = ("default".into(), "web".into(), "TCP".into());
+        let request = ExposeRequest { namespace, name, port, protocol, change: change.into(), node: String::new() };
+        let service = runtime.block_on(hosts.expose(request)).ok()?.into_inner().service;
+        Some(service.and_then(|service| service.spec).map_or(0, |spec| spec.ports.len()))
+    };
+    assert_eq!(change_port(ExposeChange::AddPort, 443), Some(2));
+    assert_eq!(eventually("the unused port is removed", || change_port(ExposeChange::RemovePort, 80)), 1);
+    assert_eq!(change_port(ExposeChange::RemovePort, 443), Some(0), "the Service goes with its last port");
 
     let claimed = || HostRequest { name: "b".into() };
     runtime.block_on(hosts.drain_node(claimed())).unwrap();

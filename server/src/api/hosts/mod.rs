@@ -107,7 +107,7 @@ impl hosts_server::Hosts for HostsService {
     async fn expose(&self, request: Request<ExposeRequest>) -> Result<Response<ExposeResponse>, Status> {
         let identity = caller(&request);
         let node = own_name(&identity, &request.get_ref().node)?;
-        self.find_or_create(&identity, &node, request.get_ref()).await.map(Response::new)
+        self.expose_for(&identity, &node, request.get_ref()).await.map(Response::new)
     }
 }
 

@@ -77,7 +77,7 @@ fn identity_problem(state: &State, request: &PreflightRequest, address: IpAddr, 
              `fairlead member remove {other}` on another one"
         ));
     }
-    if state.node(name).is_some() && (is_live || !has_address(name)) {
+    if !request.is_node && state.node(name).is_some() && (is_live || !has_address(name)) {
         return Some(format!(
             "a node named {name} already exists; choose another --name, or if that host is gone, run `fairlead delete \
              node {name}` on a server"

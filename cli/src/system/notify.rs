@@ -59,6 +59,13 @@ pub async fn run_notifier<F: Future<Output = bool>>(
     }
 }
 
+/// Sends `READY`, for a command that has no watchdog.
+pub async fn notify_ready() {
+    if std::env::var_os("NOTIFY_SOCKET").is_some() {
+        send("READY=1".to_owned()).await;
+    }
+}
+
 /// Returns a third of systemd's watchdog timeout, or `None` if the watchdog is not enabled for this process.
 fn watchdog_interval() -> Option<Duration> {
     let timeout_micros: u64 = std::env::var("WATCHDOG_USEC").ok()?.parse().ok()?;
