@@ -15,6 +15,7 @@ mod options;
 mod system;
 mod telemetry;
 
+use clap::error::ErrorKind;
 use clap::parser::ValueSource;
 use clap::{ArgMatches, CommandFactory as _, FromArgMatches as _, Parser, Subcommand};
 use fairlead_proto::error_chain::with_causes;
@@ -58,7 +59,13 @@ enum Command {
 fn main() -> ExitCode {
     allocator::tune_c_library();
     fairlead_proto::build_info::set_commit(env!("FAIRLEAD_COMMIT"));
-    let matches = command_tree().try_get_matches();
+    let matches = command_tree().try_get_matches().or_else(|error| match error.kind() {
+        // Laying the help out takes longer than many commands do.
+        ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
+            help::layout::apply(command_tree()).try_get_matches()
+        }
+        _ => Err(error),
+    });
     let name = matches.as_ref().ok().and_then(|matches| matches.subcommand_name()).unwrap_or_default().to_owned();
     let cli = match matches.and_then(|matches| parse(&matches)) {
         Ok(cli) => cli,

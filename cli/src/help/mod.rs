@@ -3,6 +3,7 @@
 //! In that file, a line such as `[member remove]` starts the examples of a command, and `[]` those of `fairlead` itself.
 
 pub mod kubectl;
+pub mod layout;
 
 use clap::Command;
 
@@ -65,7 +66,7 @@ mod tests {
     }
 
     #[test]
-    fn help_shows_examples_and_lists_global_options_separately() {
+    fn manual_has_examples_and_lists_global_options_separately() {
         let mut root = crate::command_tree();
         root.build();
         for (path, mut command) in commands(&root, "") {

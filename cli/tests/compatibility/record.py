@@ -40,19 +40,27 @@ def parse_flag(heading: str, body: str) -> Json:
     return flag | {key: content for key, content in optional.items() if content}
 
 
-def read_flags(binary: Path, path: tuple[str, ...] = ()) -> Iterator[Json]:
+def read_flags(binary: Path, path: tuple[str, ...] = (), inherited: tuple[Json, ...] = ()) -> Iterator[Json]:
     """Yields the flags of a command and of its subcommands. The test also uses this for the current binary."""
     text = subprocess.check_output([binary, *path, "--help"], encoding="utf-8", env=ENVIRONMENT)
+    commands: list[str] = []
+    flags: list[Json] = []
     for title, section in re.findall(r"^(\S.*):\n((?:(?: .*)?\n)*)", text, re.MULTILINE):
-        if title == "Commands":
-            for name in re.findall(r"^  (\S+)", section, re.MULTILINE):
-                if name != "help":
-                    yield from read_flags(binary, (*path, name))
+        if title.lower().endswith("commands"):
+            commands += [name for name in re.findall(r"^  (\S+)", section, re.MULTILINE) if name != "help"]
         elif title.lower().endswith("options"):
             # The help text follows the option on the same line or on lines that are indented further.
             option = r"^ {2,6}(-\S+(?: \S+)*)(.*\n(?:(?: {7}.*)?\n)*)"
-            for heading, body in re.findall(option, section, re.MULTILINE):
-                yield {"command": " ".join(("fairlead", *path)), **parse_flag(heading, body)}
+            listed = [parse_flag(heading, body) for heading, body in re.findall(option, section, re.MULTILINE)]
+            flags += listed
+            if title == "Global options" and not path:
+                inherited = tuple(listed)
+    for name in commands:
+        yield from read_flags(binary, (*path, name), inherited)
+    # Only the first help lists the global options.
+    own = {flag["flag"] for flag in flags}
+    for flag in (*flags, *(flag for flag in inherited if flag["flag"] not in own)):
+        yield {"command": " ".join(("fairlead", *path)), **flag}
 
 
 def record_release(binary: Path, output: Path, descriptors: Path) -> None:
