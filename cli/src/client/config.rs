@@ -57,6 +57,25 @@ pub struct Cluster {
     pub certificate_authority_data: String,
     /// Connects without TLS. This field is a Fairlead extension to kubeconfig.
     pub insecure_plaintext: bool,
+    /// What other programs, and [`add_grpc_servers`], have added.
+    pub extensions: Vec<Value>,
+}
+
+/// The name of the cluster's extension that lists the gRPC addresses, in a file whose `server` is for kubectl.
+const EXTENSION: &str = "fairlead.io/grpc";
+
+impl Cluster {
+    /// Returns the comma-separated addresses of the gRPC API.
+    fn grpc_servers(&self) -> &str {
+        let ours = self.extensions.iter().find(|entry| entry["name"] == EXTENSION);
+        ours.and_then(|entry| entry["extension"]["server"].as_str()).unwrap_or(&self.server)
+    }
+}
+
+/// Makes a [`kubeconfig`] work with `fairlead` too.
+pub fn add_grpc_servers(kubeconfig: &mut Value, servers: &[String]) {
+    let extension = json!({"name": EXTENSION, "extension": {"server": servers.join(",")}});
+    kubeconfig["clusters"][0]["cluster"]["extensions"] = json!([extension]);
 }
 
 /// An entry in the `users` list.
@@ -178,7 +197,7 @@ pub fn resolve(overrides: &Overrides<'_>, file: Option<&ClientConfig>) -> Result
     let cluster = context.map(|context| file.cluster(&context.cluster)).transpose()?;
     let (server_list, insecure) = match cluster {
         _ if !overrides.servers.is_empty() => (overrides.servers.join(","), overrides.insecure),
-        Some(cluster) => (cluster.server.clone(), overrides.insecure || cluster.insecure_plaintext),
+        Some(cluster) => (cluster.grpc_servers().to_owned(), overrides.insecure || cluster.insecure_plaintext),
         None => (DEFAULT_SERVER.to_owned(), overrides.insecure),
     };
     let servers = server_list

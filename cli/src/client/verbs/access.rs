@@ -1,9 +1,10 @@
 //! The `cert`, `auth` and `user` commands, which manage certificates, role bindings and user credentials.
 
 use crate::client::Session;
+use crate::client::config::{self, Target};
 use crate::client::connect::{InterceptedChannel, ServerPool};
 use crate::client::failure::Failure;
-use crate::client::output::print;
+use crate::client::output::{print, to_yaml_string};
 use crate::client::retry::RequestKind;
 use crate::client::table::Aligner;
 use crate::options::GlobalOptions;
@@ -124,8 +125,8 @@ pub enum AuthVerb {
 /// Subcommands of `user`.
 #[derive(Debug, Subcommand)]
 pub enum UserVerb {
-    /// Create a key and certificate for a user and print its client configuration; grant access with `fairlead auth
-    /// bind`
+    /// Create a key and certificate for a user and print its client configuration; grant access with --role or
+    /// `fairlead auth bind`
     Create(CreateUserArgs),
     /// Create, list and delete bearer tokens, for use with kubectl, --token-file and programs without a client
     /// certificate
@@ -174,6 +175,14 @@ pub struct CreateUserArgs {
     /// How long the certificate is valid, such as 720h; 0 means one year
     #[arg(long, default_value = "8760h", value_parser = parse_timeout)]
     ttl: Duration,
+    /// Also grant this role, in the namespace given with -n or otherwise cluster-wide. The configuration then works with
+    /// both kubectl and fairlead
+    #[arg(long, value_enum)]
+    role: Option<Role>,
+    /// With --role, the name or address under which the user reaches a server, such as one of its TLS names [default: the
+    /// servers' addresses]
+    #[arg(long, requires = "role")]
+    host: Option<String>,
 }
 
 /// Returns the command-line spelling of an enum value, which the API also uses.
@@ -316,14 +325,8 @@ pub async fn auth(global: &GlobalOptions, verb: AuthVerb) -> Result<(), Failure>
             print(&format!("{}{groups}{token_suffix}\n", response.identity))
         }
         AuthVerb::Bind { subject, role } => {
-            let binding = RoleBinding { subject: subject.clone(), role: value_name(role), namespace: scope.clone() };
-            let bind = async |channel, request| Client::new(channel).bind(request).await;
-            let BindResponse { warning } =
-                servers.send_admin_change(BindRequest { binding: Some(binding) }, bind).await?;
-            if !warning.is_empty() {
-                eprintln!("warning: {warning}");
-            }
-            print(&format!("granted role {} to {subject} {}\n", value_name(role), describe_scope(&scope)))
+            let binding = RoleBinding { subject, role: value_name(role), namespace: scope };
+            print(&format!("{}\n", bind(&servers, binding).await?))
         }
         AuthVerb::Unbind { subject } => {
             let request = UnbindRequest { subject: subject.clone(), namespace: scope.clone() };
@@ -370,7 +373,33 @@ pub async fn user(global: &GlobalOptions, verb: UserVerb) -> Result<(), Failure>
     let response =
         servers.access(request, async |mut client: Client, request| client.issue_user(request).await).await?;
     let credentials = Credentials { ca: response.ca, certificate: response.certificate, key };
-    print(&certificates::render_client_config("fairlead", &args.name, &target.servers, &credentials))
+    let Some(role) = args.role else {
+        return print(&certificates::render_client_config("fairlead", &args.name, &target.servers, &credentials));
+    };
+    let scope = global.namespace.clone().unwrap_or_default();
+    let binding = RoleBinding { subject: format!("user:{}", args.name), role: value_name(role), namespace: scope };
+    eprintln!("{}", bind(&servers, binding).await?);
+    let mut target = Target { credentials: Some(credentials), token: None, ..target };
+    if let Some(host) = args.host {
+        let host = if host.parse::<std::net::Ipv6Addr>().is_ok() { format!("[{host}]") } else { host };
+        let port = target.servers.first().and_then(|server| server.rsplit(':').next()).unwrap_or_default();
+        target.servers = vec![config::parse_address(&format!("{host}:{port}"))?];
+    }
+    let mut document = config::kubeconfig(&super::kubeconfig::default_url(&target)?, &target);
+    config::add_grpc_servers(&mut document, &target.servers);
+    print(&to_yaml_string(&document)?)
+}
+
+/// Grants a role, and returns the sentence that says so.
+async fn bind(servers: &ServerPool, binding: RoleBinding) -> Result<String, Failure> {
+    let granted =
+        format!("granted role {} to {} {}", binding.role, binding.subject, describe_scope(&binding.namespace));
+    let bind = async |channel, request| Client::new(channel).bind(request).await;
+    let BindResponse { warning } = servers.send_admin_change(BindRequest { binding: Some(binding) }, bind).await?;
+    if !warning.is_empty() {
+        eprintln!("warning: {warning}");
+    }
+    Ok(granted)
 }
 
 async fn user_token(global: &GlobalOptions, verb: UserTokenVerb) -> Result<(), Failure> {

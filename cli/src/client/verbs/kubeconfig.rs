@@ -52,6 +52,9 @@ pub async fn run(global: &GlobalOptions, args: &KubeconfigArgs) -> Result<(), Fa
     if args.in_cluster {
         document["clusters"][0]["cluster"]["tls-server-name"] = TLS_SERVER_NAME.into();
     }
+    if target.credentials.is_some() {
+        config::add_grpc_servers(&mut document, &target.servers);
+    }
     match &args.output {
         Some(path) => config::write_value(path, &document)?,
         None => print(&to_yaml_string(&document)?)?,
@@ -98,7 +101,7 @@ fn build_kubeconfig(url: &str, target: &Target) -> Result<Value, Failure> {
     Ok(kubeconfig(url, target))
 }
 
-fn default_url(target: &Target) -> Result<String, Failure> {
+pub(super) fn default_url(target: &Target) -> Result<String, Failure> {
     let server =
         target.servers.first().ok_or_else(|| Failure::local("no server is configured; pass --url or --server"))?;
     let host = server.rsplit_once(':').map_or(server.as_str(), |(host, _)| host);
