@@ -64,7 +64,10 @@ pub async fn discover(
     let domain = domain.or(Some(saved.cluster_domain).filter(|domain| !domain.is_empty()));
     let domain = domain.as_deref().unwrap_or(DEFAULT_DOMAIN).trim_matches('.').to_ascii_lowercase();
     anyhow::ensure!(is_dns1123_subdomain(&domain), "--cluster-domain: {domain:?} is not a valid DNS domain");
-    let entries = if given.is_empty() { [saved.servers, file.server].concat() } else { given.clone() };
+    // A server's own agent also knows it by the loopback address, where it answers no DNS query.
+    let is_wanted = |server: &String| !is_node || !host_of(server).parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
+    let configured: Vec<String> = file.server.into_iter().filter(is_wanted).collect();
+    let entries = if given.is_empty() { [saved.servers, configured].concat() } else { given.clone() };
     let servers = resolve(&entries).await;
     let servers = if given.is_empty() { spread(servers, &host_name().unwrap_or_default()) } else { servers };
     let hosts = entries.iter().take(MAX_SERVERS).map(|entry| host_of(entry).to_owned());

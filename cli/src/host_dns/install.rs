@@ -3,7 +3,7 @@
 use super::plan::{self, Host, Mode};
 use super::render::{self, Settings};
 use super::verify::{self, Baseline};
-use super::{InstallArgs, cluster, inspect_host, print_line, probe, run_steps, summarize, upstreams, warn};
+use super::{InstallArgs, cluster, inspect_host, lock, print_line, probe, run_steps, summarize, upstreams, warn};
 use crate::options::GlobalOptions;
 use fairlead_proto::convert::is_dns1123_label;
 use fairlead_proto::model::DEFAULT_NAMESPACE;
@@ -17,6 +17,7 @@ use std::time::Duration;
 pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow::Result<()> {
     let namespace = global.namespace.as_deref().filter(|name| !name.is_empty()).unwrap_or(DEFAULT_NAMESPACE);
     anyhow::ensure!(is_dns1123_label(namespace), "--namespace: {namespace:?} is not a valid namespace name");
+    let _lock = lock().await?;
     let mut host = inspect_host()?;
     let mode = plan::select_mode(&host, args.mode)?;
     host.uses_tls = uses_tls(&host, mode).await?;
@@ -71,7 +72,7 @@ pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow
 ///
 /// # Errors
 /// Fails if the set-up would weaken its validation or encryption.
-async fn uses_tls(host: &Host, mode: Mode) -> anyhow::Result<bool> {
+pub(super) async fn uses_tls(host: &Host, mode: Mode) -> anyhow::Result<bool> {
     if !host.files.uses_resolved() {
         return Ok(false);
     }

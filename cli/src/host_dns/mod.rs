@@ -5,12 +5,14 @@
 //! - `render` and `plan` are pure: they turn the host's files into a list of steps.
 //! - `apply` carries out the steps.
 //! - `verify` compares look-ups before and after them.
+//! - `refresh` repeats the set-up after another program has replaced `/etc/resolv.conf`.
 
 mod apply;
 mod cluster;
 mod install;
 mod plan;
 mod probe;
+mod refresh;
 mod render;
 #[cfg(test)]
 mod tests;
@@ -18,14 +20,23 @@ mod upstreams;
 mod verify;
 
 use crate::options::GlobalOptions;
+use crate::system::lock::Lock;
 use crate::system::systemd;
 use clap::{Args, Subcommand};
 use fairlead_server_dns::NODE_LOCAL_ADDRESS;
 use fairlead_server_dns::host_resolvers::{HostFiles, own_search_domains};
 use plan::{Host, Mode, Step};
+use render::Settings;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+use tokio::time::Instant;
 use upstreams::Current;
 use verify::Baseline;
+
+const LOCK: &str = "/run/fairlead-dns.lock";
+/// How long a command waits for another one that changes the resolver.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(90);
+const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The subcommands of `dns`.
 #[derive(Subcommand)]
@@ -42,6 +53,11 @@ pub enum DnsCommand {
     ///
     /// If the network's name servers have changed since, the current ones are listed instead.
     Uninstall(UninstallArgs),
+    /// Add Fairlead to /etc/resolv.conf again after another program, such as a DHCP client, has replaced the file
+    ///
+    /// The new file's name servers become the upstreams, and its search domains and options are kept. On a node,
+    /// fairlead-dns-refresh.path runs this whenever the file changes.
+    Refresh,
 }
 
 /// Flags of `dns install`.
@@ -84,6 +100,7 @@ pub async fn main(global: &GlobalOptions, command: DnsCommand) -> anyhow::Result
     match command {
         DnsCommand::Install(args) => install::install(global, args).await,
         DnsCommand::Uninstall(args) => uninstall(args.dry_run).await,
+        DnsCommand::Refresh => refresh::run().await,
     }
 }
 
@@ -97,28 +114,34 @@ pub fn warn_if_node_local_is_listed() {
     }
 }
 
-/// Returns whether the host's resolver is set up for a cluster.
+/// Returns whether the host's resolver is set up for a cluster, even if another program has undone that.
 pub fn is_installed() -> bool {
-    HostFiles::read(Path::new("/")).is_installed()
+    let files = HostFiles::read(Path::new("/"));
+    files.is_installed() || files.installed_copy.is_some()
 }
 
-/// Runs `dns install` on a host whose agent is running. `servers` replaces the servers that the agent knows.
+/// Runs `dns install` on a host whose agent is running, with the choices of an earlier one. `servers` replaces the
+/// servers that the agent knows.
 pub async fn install_on_node(global: &GlobalOptions, servers: Option<Vec<String>>, domain: &str) -> anyhow::Result<()> {
     let server = servers.map(|servers| [servers, vec![NODE_LOCAL_ADDRESS.to_string()]].concat()).unwrap_or_default();
+    let files = HostFiles::read(Path::new("/"));
+    let earlier = Settings::installed(&files);
     let args = InstallArgs {
-        mode: Mode::Auto,
+        mode: if files.is_resolv_conf_installed() { Mode::ResolvConf } else { Mode::Auto },
         cluster_domain: Some(domain.to_owned()),
         state_dir: None,
-        ndots: None,
+        ndots: earlier.as_ref().and_then(|settings| settings.ndots),
         verify: Vec::new(),
         allow_other_upstreams: false,
         dry_run: false,
     };
-    install::install(&GlobalOptions { config: None, server, ..global.clone() }, args).await
+    let namespace = global.namespace.clone().or(earlier.map(|settings| settings.namespace));
+    install::install(&GlobalOptions { config: None, server, namespace, ..global.clone() }, args).await
 }
 
 /// Runs `dns uninstall`.
 pub async fn uninstall(dry_run: bool) -> anyhow::Result<()> {
+    let _lock = lock().await?;
     let mut host = inspect_host()?;
     let domains = own_search_domains(&host.files, &host.hostname);
     if (host.files.is_resolv_conf_installed() || plan::is_copy_of_set_up(&host.files)) && !host.files.uses_resolved() {
@@ -142,6 +165,20 @@ pub async fn uninstall(dry_run: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Keeps a refresh from reacting to a change that is half done. Returns `None` if `/run` is not writable, as for a user
+/// who can change nothing anyway.
+async fn lock() -> anyhow::Result<Option<Lock>> {
+    let deadline = Instant::now() + LOCK_TIMEOUT;
+    loop {
+        match Lock::try_acquire(LOCK) {
+            Ok(Some(lock)) => return Ok(Some(lock)),
+            Ok(None) => anyhow::ensure!(Instant::now() < deadline, "another `fairlead dns` command is still running"),
+            Err(_) => return Ok(None),
+        }
+        tokio::time::sleep(LOCK_POLL_INTERVAL).await;
+    }
+}
+
 fn inspect_host() -> anyhow::Result<Host> {
     let files = HostFiles::read(Path::new("/"));
     let has_dhclient = std::fs::read_dir("/run").into_iter().flatten().flatten().any(|entry| {
@@ -153,6 +190,7 @@ fn inspect_host() -> anyhow::Result<Host> {
         has_systemd: systemd::is_running(),
         resolved: unit_state(plan::RESOLVED_UNIT)?,
         standby: unit_state(plan::STANDBY_UNIT)?,
+        has_refresh_unit: unit_state(plan::REFRESH_UNIT)?.is_some(),
         files,
         ..Host::default()
     })

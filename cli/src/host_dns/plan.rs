@@ -6,10 +6,10 @@
 use super::render::{self, Settings};
 use clap::ValueEnum;
 use fairlead_server_dns::NODE_LOCAL_ADDRESS;
-use fairlead_server_dns::host_resolvers::resolv_conf::{NETWORK_MANAGER, ResolvConf, Server};
+use fairlead_server_dns::host_resolvers::resolv_conf::{NETWORK_MANAGER, ResolvConf, Server, decode};
 use fairlead_server_dns::host_resolvers::resolved_conf::ResolvedConf;
 use fairlead_server_dns::host_resolvers::{
-    BACKUP, DROP_IN, HostFiles, INSTALLED_COPY, NO_ORIGINAL_COMMENT, RESOLV_CONF, ROLE_DROP_IN, is_from_lease,
+    BACKUP, DROP_IN, HostFiles, INSTALLED_COPY, MARKER, NO_ORIGINAL_COMMENT, RESOLV_CONF, ROLE_DROP_IN, is_from_lease,
     own_search_domains,
 };
 use std::fmt;
@@ -17,6 +17,8 @@ use std::path::Path;
 
 /// The unit that answers on the node-local address while the agent is stopped.
 pub const STANDBY_UNIT: &str = "fairlead-dns-standby.service";
+/// The unit that runs `dns refresh`. The standby pulls it in.
+pub const REFRESH_UNIT: &str = "fairlead-dns-refresh.path";
 /// The unit of systemd-resolved.
 pub const RESOLVED_UNIT: &str = "systemd-resolved.service";
 /// Keeps an installed `/etc/resolv.conf` that someone edited. It is outside `/etc/fairlead`, so a purge leaves it.
@@ -60,6 +62,8 @@ pub struct Host {
     pub resolved: Option<UnitState>,
     /// The state of [`STANDBY_UNIT`], or `None` if it is unavailable.
     pub standby: Option<UnitState>,
+    /// Whether [`REFRESH_UNIT`] is available.
+    pub has_refresh_unit: bool,
     /// Whether systemd-resolved asks a name server over TLS.
     pub uses_tls: bool,
     /// The name servers of the newest DHCP lease.
@@ -115,14 +119,17 @@ pub fn select_mode(host: &Host, requested: Mode) -> anyhow::Result<Mode> {
         ensure_resolved_is_usable(host)?;
         return Ok(Mode::Resolved);
     }
-    let Some(target) = &files.resolv_conf_link else { return Ok(Mode::ResolvConf) };
-    let remedy = if files.uses_resolved() {
-        "use --mode resolved"
-    } else {
-        "switch the host to systemd-resolved, or stop that program from managing the file and replace the link with a \
-         copy of its target"
-    };
-    anyhow::bail!("/{RESOLV_CONF} is a symbolic link to {}, which another program manages; {remedy}", target.display())
+    // The file of any other program is rewritten where the link leads, and the link stays.
+    match &files.resolv_conf_link {
+        Some(target) if files.links_to_resolved() => {
+            anyhow::bail!("/{RESOLV_CONF} is a symbolic link to {}; use --mode resolved", target.display())
+        }
+        Some(target) if files.resolv_conf.is_none() => anyhow::bail!(
+            "/{RESOLV_CONF} is a symbolic link to {}, which does not exist; start the program that writes it",
+            target.display()
+        ),
+        _ => Ok(Mode::ResolvConf),
+    }
 }
 
 fn ensure_readable(files: &HostFiles, matters: impl Fn(&Path) -> bool) -> anyhow::Result<()> {
@@ -161,7 +168,7 @@ fn ensure_resolved_is_usable(host: &Host) -> anyhow::Result<()> {
 /// # Errors
 /// Fails if the host's search domains would stop working.
 pub fn install(host: &Host, mode: Mode, settings: &Settings) -> anyhow::Result<Plan> {
-    ensure_search_fits(host, settings)?;
+    ensure_search_fits(&own_search_domains(&host.files, &host.hostname), settings)?;
     let mut plan = Plan::default();
     let is_running = |unit: UnitState| unit.is_enabled && unit.is_active;
     if settings.has_node_local() && host.standby.is_some_and(|unit| !is_running(unit)) {
@@ -188,11 +195,10 @@ pub fn install(host: &Host, mode: Mode, settings: &Settings) -> anyhow::Result<P
 }
 
 /// musl ignores a long search line altogether, also in the copy that a container gets.
-fn ensure_search_fits(host: &Host, settings: &Settings) -> anyhow::Result<()> {
-    let own = own_search_domains(&host.files, &host.hostname);
+fn ensure_search_fits(own: &[String], settings: &Settings) -> anyhow::Result<()> {
     let fits = |domains: &[String]| format!("search {}", domains.join(" ")).len() <= MUSL_MAX_LINE;
     anyhow::ensure!(
-        fits(&settings.search_list(&own)) || !fits(&own),
+        fits(&settings.search_list(own)) || !fits(own),
         "the search line would be longer than {MUSL_MAX_LINE} characters, and musl (Alpine Linux) would lose all its \
          domains, so nothing was changed; remove a search domain from the host's configuration"
     );
@@ -204,7 +210,7 @@ pub fn undo(before: &Host, now: &Host) -> Vec<Step> {
     let (mut plan, old, new) = (Plan::default(), &before.files, &now.files);
     // The backup exists for as long as the resolv.conf of an installation does.
     plan.set_file(BACKUP, new.backup.as_deref(), old.backup.as_deref().or(new.backup.as_deref()));
-    if old.resolv_conf_link.is_none() {
+    if !old.links_to_resolved() {
         plan.set_file(RESOLV_CONF, new.resolv_conf.as_deref(), old.resolv_conf.as_deref());
     }
     plan.set_file(INSTALLED_COPY, new.installed_copy.as_deref(), old.installed_copy.as_deref());
@@ -222,6 +228,62 @@ pub fn undo(before: &Host, now: &Host) -> Vec<Step> {
         None => {}
     }
     plan.steps
+}
+
+/// Plans `dns refresh`, which has nothing to do unless another program has replaced the installed `/etc/resolv.conf`.
+///
+/// # Errors
+/// As for [`select_mode`] and [`install`].
+pub fn refresh(host: &Host) -> anyhow::Result<Plan> {
+    let files = &host.files;
+    let replaced = replacement(files).map(|current| without_fairlead(current, files));
+    // A file that version 0.3.0 has installed is written again, so that it records the original.
+    let is_outdated =
+        |copy: &Vec<u8>| files.resolv_conf.as_ref() == Some(copy) && render::recorded_original(copy).is_none();
+    let outdated = || files.backup.clone().filter(|_| files.installed_copy.as_ref().is_some_and(is_outdated));
+    let (Some(original), Some(settings)) = (replaced.or_else(outdated), Settings::installed(files)) else {
+        return Ok(Plan::default());
+    };
+    if files.links_to_resolved() {
+        return install(host, select_mode(host, Mode::Resolved)?, &settings);
+    }
+    ensure_readable(files, |_| true)?;
+    let parsed = ResolvConf::parse_effective(&original);
+    ensure_search_fits(&parsed.search_list(&host.hostname), &settings)?;
+    let leased = Some(&*host.leased).filter(|leased| is_from_lease(&parsed.servers, leased));
+    let text = render::resolv_conf(&settings, &original, &host.hostname, leased).into_bytes();
+    // The copy has the settings, so it is replaced last and never removed.
+    let mut plan = Plan::default();
+    plan.set_file(BACKUP, files.backup.as_deref(), Some(&original));
+    plan.steps.push(Step::Write(RESOLV_CONF, text.clone()));
+    plan.set_file(INSTALLED_COPY, files.installed_copy.as_deref(), Some(&text));
+    Ok(plan)
+}
+
+/// Returns what another program has put in place of the installed `/etc/resolv.conf`, which may be an earlier installed
+/// one. An edit is no replacement, and an empty file is still being written.
+pub fn replacement(files: &HostFiles) -> Option<&[u8]> {
+    let copy = files.installed_copy.as_ref()?;
+    let current = files.resolv_conf.as_deref().filter(|current| !current.is_empty())?;
+    let is_ours = files.is_resolv_conf_installed() && decode(current).lines().any(|line| line.starts_with(MARKER));
+    let is_earlier =
+        render::recorded_original(current).is_some_and(|listed| Some(listed) != render::recorded_original(copy));
+    (!is_ours || is_earlier).then_some(current)
+}
+
+/// Removes what a program has taken over from the installed file, as dhclient does if a lease has no name server. A file
+/// without another name server, as dhcpcd writes before it has a lease, gets the earlier ones.
+fn without_fairlead(current: &[u8], files: &HostFiles) -> Vec<u8> {
+    let (mut servers, fairlead) = (ResolvConf::parse(current).servers, files.fairlead_addresses());
+    if !servers.is_empty() && !servers.iter().any(|server| fairlead.contains(&server.ip)) {
+        return current.to_vec();
+    }
+    servers.retain(|server| !fairlead.contains(&server.ip));
+    if servers.is_empty() {
+        let saved = || ResolvConf::parse(files.backup.as_deref().unwrap_or_default()).servers;
+        servers = render::recorded_original(current).unwrap_or_else(saved);
+    }
+    render::with_name_servers(render::without_set_up(current).as_bytes(), &servers).into_bytes()
 }
 
 /// Plans `dns uninstall`.
@@ -268,10 +330,11 @@ impl Plan {
 
     fn install_resolv_conf(&mut self, host: &Host, settings: &Settings) {
         let files = &host.files;
-        let original = ResolvConf::parse_effective(files.original_resolv_conf().unwrap_or_default());
+        let bytes = files.original_resolv_conf().unwrap_or_default();
+        let original = ResolvConf::parse_effective(bytes);
         let leased = [files.recorded_lease().unwrap_or_default(), host.leased.clone()];
         let leased = leased.into_iter().find(|leased| is_from_lease(&original.servers, leased));
-        let mut text = render::resolv_conf(settings, &original, &host.hostname, leased.as_deref());
+        let mut text = render::resolv_conf(settings, bytes, &host.hostname, leased.as_deref());
         if files.original_resolv_conf().is_none() && !files.is_backup_lost() {
             text += &format!("{NO_ORIGINAL_COMMENT}\n");
         }
@@ -284,15 +347,16 @@ impl Plan {
             self.set_file(INSTALLED_COPY, files.installed_copy.as_deref(), None);
             self.steps.extend([RESOLV_CONF, INSTALLED_COPY].map(|path| Step::Write(path, text.clone().into())));
         }
-        if let Some(manager) = original.manager.or(host.has_dhclient.then_some("dhclient")) {
+        let is_refreshed = host.has_refresh_unit && host.standby.is_some() && settings.has_node_local();
+        if !is_refreshed && let Some(manager) = original.manager.or(host.has_dhclient.then_some("dhclient")) {
             let remedy = match manager {
                 NETWORK_MANAGER => "set rc-manager=unmanaged in the [main] section of NetworkManager.conf",
                 "dhclient" => "define an empty make_resolv_conf function in a dhclient enter hook",
                 _ => "configure it to leave the file alone",
             };
             self.warnings.push(format!(
-                "{manager} may overwrite /{RESOLV_CONF}, and Service names then stop resolving; unless you already \
-                 have, {remedy}"
+                "{manager} may overwrite /{RESOLV_CONF}, and Service names then stop resolving until `fairlead dns \
+                 refresh` runs; unless you already have, {remedy}"
             ));
         }
         if host.resolved.is_some_and(|unit| unit.is_active) && !files.original_resolved_conf().servers.is_empty() {

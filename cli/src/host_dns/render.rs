@@ -2,8 +2,17 @@
 
 use fairlead_server_dns::NODE_LOCAL_ADDRESS;
 use fairlead_server_dns::host_resolvers::resolv_conf::{MAX_NAME_SERVERS, ResolvConf, Server, decode};
-use fairlead_server_dns::host_resolvers::{BACKUP, DHCP_COMMENT, FALLBACK_COMMENT, MARKER, TLS_COMMENT};
+use fairlead_server_dns::host_resolvers::resolved_conf::ResolvedConf;
+use fairlead_server_dns::host_resolvers::{
+    BACKUP, DHCP_COMMENT, DROP_IN, FALLBACK_COMMENT, HostFiles, MARKER, TLS_COMMENT,
+};
 use std::net::IpAddr;
+
+/// Starts the comment that lists the original's name servers. A program such as a VPN client may save the installed
+/// `/etc/resolv.conf` and put it back later, and by then [`BACKUP`] holds that program's file.
+const ORIGINAL_COMMENT: &str = "# The original listed:";
+/// Starts the comment by which vpnc and OpenConnect recognize their file. Without it, they restore nothing.
+const VPN_TAG: &str = "#@";
 
 /// What the host's resolver should use.
 pub struct Settings {
@@ -18,6 +27,27 @@ pub struct Settings {
 }
 
 impl Settings {
+    /// Reads the settings of an earlier `dns install` back from the files that it wrote.
+    pub fn installed(files: &HostFiles) -> Option<Self> {
+        let (servers, search, ndots) = match &files.installed_copy {
+            Some(bytes) => {
+                let ours = ResolvConf::parse(bytes);
+                let original = ResolvConf::parse_effective(files.backup.as_deref().unwrap_or_default());
+                let chosen = ndots(&ours).filter(|chosen| Some(*chosen) != ndots(&original));
+                (ours.servers, ours.search?, chosen)
+            }
+            None => {
+                let ours = ResolvedConf::parse(files.resolved_config(DROP_IN));
+                (ours.servers, ours.domains, None)
+            }
+        };
+        let [first, services, domain, ..] = search.as_slice() else { return None };
+        let namespace = first.strip_suffix(&format!(".{services}"))?.to_owned();
+        // Those with an interface are the padding.
+        let name_servers = servers.iter().filter(|server| server.zone.is_none()).map(|server| server.ip).collect();
+        Some(Self { name_servers, domain: domain.clone(), namespace, ndots })
+    }
+
     /// Returns whether the agent's address is one of the name servers.
     pub fn has_node_local(&self) -> bool {
         self.name_servers.contains(&NODE_LOCAL_ADDRESS.into())
@@ -38,13 +68,18 @@ impl Settings {
     }
 }
 
+fn ndots(file: &ResolvConf) -> Option<u8> {
+    file.options.iter().rev().find_map(|option| option.strip_prefix("ndots:")?.parse().ok())
+}
+
 /// Joins `items` with spaces.
 pub fn join<T: ToString>(items: &[T]) -> String {
     items.iter().map(T::to_string).collect::<Vec<_>>().join(" ")
 }
 
 /// Renders `/etc/resolv.conf`, keeping what it can of the `original`. DHCP has supplied the name servers in `leased`.
-pub fn resolv_conf(settings: &Settings, original: &ResolvConf, hostname: &str, leased: Option<&[Server]>) -> String {
+pub fn resolv_conf(settings: &Settings, original: &[u8], hostname: &str, leased: Option<&[Server]>) -> String {
+    let (text, original) = (decode(original), ResolvConf::parse_effective(original));
     let search = settings.search_list(&original.search_list(hostname));
     // `rotate` would send most queries past the agent. The forwarder rotates its upstreams instead.
     let is_replaced = |option: &str| option == "rotate" || (option.starts_with("ndots:") && settings.ndots.is_some());
@@ -54,12 +89,22 @@ pub fn resolv_conf(settings: &Settings, original: &ResolvConf, hostname: &str, l
         format!("{MARKER} Do not edit. `fairlead dns uninstall` restores the original,"),
         format!("# /{BACKUP}, whose name servers receive the names outside the cluster."),
     ];
+    lines.push(format!("{ORIGINAL_COMMENT} {}", join(&original.servers)).trim_end().to_owned());
+    lines.extend(text.lines().filter(|line| line.starts_with(VPN_TAG)).map(str::to_owned));
     lines.extend(leased.map(|servers| format!("{DHCP_COMMENT} {}", join(servers))));
     lines.extend(settings.name_servers.iter().map(|address| format!("nameserver {address}")));
     lines.push(format!("search {}", search.join(" ")));
     lines.extend_from_slice(&original.other_lines);
     lines.extend((!options.is_empty()).then(|| format!("options {}", last_values(&options).join(" "))));
     lines.join("\n") + "\n"
+}
+
+/// Returns the original's name servers that an installed resolv.conf records. One from version 0.3.0 has no record.
+pub fn recorded_original(installed: &[u8]) -> Option<Vec<Server>> {
+    let text = decode(installed);
+    let listed = text.lines().find_map(|line| line.strip_prefix(ORIGINAL_COMMENT))?;
+    let lines: String = listed.split_whitespace().map(|server| format!("nameserver {server}\n")).collect();
+    Some(ResolvConf::parse(lines.as_bytes()).servers)
 }
 
 /// Returns a resolv.conf that lists Fairlead, without the set-up's comments and search domains.

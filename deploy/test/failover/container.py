@@ -17,6 +17,7 @@ UNIT = "fairlead-agent.service"
 _PACKAGED = {
     UNIT: f"usr/lib/systemd/system/{UNIT}",
     "fairlead-drain.service": "usr/lib/systemd/system/fairlead-drain.service",
+    "fairlead-wait.service": "usr/lib/systemd/system/fairlead-wait.service",
     "fairlead.sysusers": "usr/lib/sysusers.d/fairlead.conf",
     "fairlead.tmpfiles": "usr/lib/tmpfiles.d/fairlead.conf",
 }

@@ -173,7 +173,7 @@ impl HostFiles {
     /// A file that someone has replaced, or from which Fairlead's addresses were removed, belongs to the host again.
     #[must_use]
     pub fn is_resolv_conf_installed(&self) -> bool {
-        let Some(current) = self.resolv_conf.as_deref().filter(|_| self.resolv_conf_link.is_none()) else {
+        let Some(current) = self.resolv_conf.as_deref().filter(|_| !self.links_to_resolved()) else {
             return false;
         };
         let Some(installed) = &self.installed_copy else { return self.has_marker() };
