@@ -29,7 +29,13 @@ host_state() {
   on "$1" 'ip -br address | sed "s/@[^ ]* *//; s/ fe80[^ ]*//"; ip route; cat /etc/resolv.conf; systemctl list-units --no-legend "fairlead*"'
 }
 
-is_unchanged() { host_state "$1" | diff "$run/provided-$1" -; }
+# `leave` keeps the backups on purpose.
+is_unchanged() {
+  on "$1" 'if [ -d /var/lib/fairlead/backups ]; then
+    rm -r /var/lib/fairlead/backups; dpkg -s fairlead > /dev/null 2>&1 || rmdir /var/lib/fairlead
+  fi'
+  host_state "$1" | diff "$run/provided-$1" -
+}
 
 # run_section TITLE: runs that section's code blocks, each where its first line says. The output goes to $run/section.log.
 run_section() {
@@ -187,7 +193,9 @@ phase_refusals() {
   held "each cause is named, and the host and the cluster stay as they were"
   step "a node without credentials"
   on flh1 fairlead token create | succeeds flh3 'fairlead join --no-dns --server 10.77.0.11:7400 -'
-  refuses flh3 'fairlead get nodes' "only servers have"
+  succeeds flh3 'fairlead check && fairlead status && fairlead get services && fairlead why kubernetes'
+  refuses flh3 'runuser -u nobody -- fairlead get services' "root"
+  refuses flh3 'fairlead delete service kubernetes' "only servers have"
   on flh3 'systemd-run -q -u inner python3 -m http.server -b 127.0.0.1 8090'
   refuses flh3 'fairlead expose port 8090 --name inner' "only on the loopback address"
   refuses flh3 'fairlead expose unit missing --port 80' "no unit missing"

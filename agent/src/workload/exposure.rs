@@ -3,7 +3,8 @@
 //! The probe of such a file is half-open. The file does not say so, because agents before 0.4.0 reject unknown fields and
 //! must be able to read it after a rollback. Files that they left get the half-open probe in the same way.
 //!
-//! Invariant: [`document`] returns what version 0.3.0 wrote. If it changed, existing files would count as edited.
+//! Invariant: for a Service's first port, [`document`] returns what version 0.3.0 wrote. If that changed, existing files
+//! would count as edited.
 
 use fairlead_proto::model::exposed;
 use serde_json::{Value, json};
@@ -15,16 +16,24 @@ pub const FILE_SUFFIX: &str = ".exposed.yaml";
 /// How much of the Service's name goes into the workload's name, in bytes.
 const MAX_NAME_BYTES: usize = 50;
 
-/// Returns the workload that puts a port of this host behind a Service. With a `unit`, it exists only while that runs.
+/// Returns the workload that puts a port of this host behind a Service, which knows that port as `port_name`. With a
+/// `unit`, it exists only while that runs.
 #[must_use]
-pub fn document(namespace: &str, service: &str, port: u16, protocol: &str, unit: Option<&str>) -> Value {
+pub fn document(
+    namespace: &str,
+    service: &str,
+    port_name: &str,
+    port: u16,
+    protocol: &str,
+    unit: Option<&str>,
+) -> Value {
     let mut workload = json!({
         "apiVersion": "fairlead.io/v1",
         "kind": "Workload",
-        "name": format!("{}-exposed", service.get(..MAX_NAME_BYTES).unwrap_or(service)),
+        "name": format!("{}-{port_name}", service.get(..MAX_NAME_BYTES).unwrap_or(service)),
         "namespace": namespace,
         "labels": {exposed::LABEL: service},
-        "ports": [{"name": exposed::PORT_NAME, "port": port, "protocol": protocol}],
+        "ports": [{"name": port_name, "port": port, "protocol": protocol}],
     });
     if let Some(unit) = unit {
         workload["systemd"] = unit.into();
@@ -50,5 +59,6 @@ fn regenerate(workload: &Value) -> Option<Value> {
     let service = workload["labels"][exposed::LABEL].as_str()?;
     let port = u16::try_from(workload["ports"][0]["port"].as_u64()?).ok()?;
     let protocol = workload["ports"][0]["protocol"].as_str()?;
-    Some(document(namespace, service, port, protocol, workload["systemd"].as_str()))
+    let port_name = workload["ports"][0]["name"].as_str()?;
+    Some(document(namespace, service, port_name, port, protocol, workload["systemd"].as_str()))
 }

@@ -205,10 +205,7 @@ impl Session {
     pub async fn fetch_table_context(&self, objects: &[DisplayObject], wide: bool) -> Result<TableContext, Failure> {
         let mut context = TableContext::default();
         let needs_endpoints = wide && objects.iter().any(|object| object.resource.kind == Kind::Service);
-        let needs_nodes = objects.iter().any(|object| {
-            object.resource.kind == Kind::Node
-                && (wide || str_at(&object.value, "/status/nodeInfo/kubeletVersion").is_empty())
-        });
+        let needs_nodes = objects.iter().any(|object| object.resource.kind == Kind::Node);
         if needs_endpoints {
             let mut namespaces: Vec<&str> =
                 objects.iter().map(|object| str_at(&object.value, "/metadata/namespace")).collect();
@@ -224,8 +221,11 @@ impl Session {
                 context.endpoints.insert((metadata.namespace.clone(), metadata.name.clone()), count);
             }
         }
-        if needs_endpoints || needs_nodes {
-            context.nodes = self.servers.status().await.ok().map(|status| status.nodes);
+        if (needs_endpoints || needs_nodes)
+            && let Ok(status) = self.servers.status().await
+        {
+            context.servers = status.members.into_iter().map(|member| member.name).collect();
+            context.nodes = Some(status.nodes);
         }
         Ok(context)
     }

@@ -18,6 +18,7 @@ mod fuzz;
 mod jsonpath;
 mod kinds;
 mod known_servers;
+mod local;
 mod member_cache;
 mod output;
 mod programmed;
@@ -62,7 +63,7 @@ const DEFAULT_REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 pub enum Verb {
     /// Create a cluster: start a server and an agent on this host, and print the commands that add more hosts
     Init(Box<setup::init::InitArgs>),
-    /// Add this host to a cluster, as a node or also as a server
+    /// Add this host to a cluster, as a node or also as a server; repeat it to change that
     Join(Box<setup::join::JoinArgs>),
     /// Take this host out of its cluster, and remove the rules, data and credentials from it
     Leave(setup::leave::LeaveArgs),
@@ -244,6 +245,15 @@ pub async fn run(global: GlobalOptions, name: &str, verb: Verb, command_tree: fn
             let text = failure.text();
             if !text.is_empty() {
                 console::write_lines(std::io::stderr(), &text);
+            }
+            let is_unreachable = match &failure {
+                Failure::NotRun(cause) => matches!(**cause, Failure::Connection(_)),
+                failure => matches!(failure, Failure::Connection(_)),
+            };
+            if let Some(advice) =
+                (is_unreachable && global.config.is_none()).then(setup::stopped_server_advice).flatten()
+            {
+                eprintln!("hint: {advice}");
             }
             ExitCode::from(failure.exit_code())
         }

@@ -167,7 +167,7 @@ fn distant_server_joins_from_a_snapshot() {
 }
 
 #[test]
-fn check_names_the_flag_for_a_longer_round_trip() {
+fn check_names_the_setting_for_a_longer_round_trip() {
     let report_with = |flags: &[&str], finding: &str| {
         let cluster = start_distant(3, Duration::from_millis(280), 0, flags);
         eventually(finding, || {
@@ -175,7 +175,7 @@ fn check_names_the_flag_for_a_longer_round_trip() {
         })
     };
     let report = report_with(&[], "too slow for its election timeout of 1000ms");
-    assert!(report.contains("restart every server with --election-timeout "), "{report}");
+    assert!(report.contains("set election-timeout = "), "{report}");
     let report = report_with(&["--heartbeat-interval", "200", "--election-timeout", "4s"], "ms, fsync ");
     assert!(!report.contains("too slow"), "{report}");
 }

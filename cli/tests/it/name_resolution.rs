@@ -93,7 +93,7 @@ fn check_and_why_report_what_the_host_resolves() {
     ];
     expect(&cluster, &["why", "web"], 0, &not_set_up);
     expect(&cluster, &["check"], 0, &not_set_up);
-    expect(&cluster, &["why", "dangling"], 1, &["node-local DNS does not resolve dangling.", "--dns-upstream"]);
+    expect(&cluster, &["why", "dangling"], 1, &["node-local DNS does not resolve dangling.", "dns-upstream"]);
     assert_eq!(foreign_resolver.recv(&mut [0; 512]).unwrap_err().kind(), std::io::ErrorKind::WouldBlock);
 
     // Callers choose a Service, not a name.

@@ -320,13 +320,15 @@ impl<'a> ServiceChecks<'a> {
                 lacking.len(),
                 self.selected_pods.len()
             );
-            findings.push(if lacking.len() == self.selected_pods.len() {
-                Finding::wrong(text, self.describe_command("pod", pod_name(first)))
-            } else {
+            // `expose` gives each port a pod of its own.
+            let has_pod_per_port = self.spec.selector.contains_key(fairlead_proto::model::exposed::LABEL);
+            if lacking.len() == self.selected_pods.len() {
+                findings.push(Finding::wrong(text, self.describe_command("pod", pod_name(first))));
+            } else if !has_pod_per_port {
                 let details =
                     lacking.iter().take(MAX_LISTED).map(|pod| format!("pod {} lacks the port", pod_name(pod)));
-                Finding::partial(text).with_details(details.collect())
-            });
+                findings.push(Finding::partial(text).with_details(details.collect()));
+            }
         }
     }
 

@@ -1,5 +1,6 @@
 //! Chooses this host's address and a Service range.
 
+use super::plan::AddressChoice;
 use anyhow::Context as _;
 use fairlead_agent::kernel::linux::RouteSocket;
 use fairlead_server::machine::ranges::Cidrs;
@@ -48,6 +49,25 @@ pub fn read() -> anyhow::Result<Vec<HostAddress>> {
         HostAddress { ip: address.net.addr(), interface, is_candidate }
     });
     Ok(addresses.collect())
+}
+
+/// Returns what the value of `--address` means, and the value itself unless it is `auto`.
+pub fn interpret(flag: Option<&str>) -> (AddressChoice, Option<&str>) {
+    match flag {
+        None | Some("auto") => (AddressChoice::Automatic, None),
+        Some(text) if text.split(',').any(|part| part.parse::<IpAddr>().is_ok()) => (AddressChoice::Fixed, flag),
+        Some(_) => (AddressChoice::Interface, flag),
+    }
+}
+
+/// Returns the host's source address towards the first of `servers` that it has a route to. Sends nothing.
+pub fn source_towards(servers: &[String]) -> Option<IpAddr> {
+    servers.iter().find_map(|server| {
+        let server = std::net::ToSocketAddrs::to_socket_addrs(server).ok()?.next()?;
+        let socket = std::net::UdpSocket::bind(if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" }).ok()?;
+        socket.connect(server).ok()?;
+        Some(socket.local_addr().ok()?.ip()).filter(|ip| !ip.is_loopback())
+    })
 }
 
 /// Returns the host's address: the one that `--address` names, else `source`, else the only candidate. IPv4 comes first.

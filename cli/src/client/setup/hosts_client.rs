@@ -73,9 +73,13 @@ impl OwnIdentity {
     }
 
     pub async fn expose(&self, request: ExposeRequest) -> anyhow::Result<ExposeResponse> {
+        self.send_expose(request).await.map_err(hosts_error)
+    }
+
+    pub async fn send_expose(&self, request: ExposeRequest) -> Result<ExposeResponse, Failure> {
         let call = async |channel, request| Client::new(channel).expose(request).await;
         let request = ExposeRequest { node: self.name.clone(), ..request };
-        self.servers.send(request, RequestKind::Sequential, call).await.map_err(hosts_error)
+        self.servers.send(request, RequestKind::Sequential, call).await
     }
 
     async fn call<A>(

@@ -1,12 +1,15 @@
 //! The `init` command, which creates a cluster on this host.
 
-use super::install::{Installation, admin_session};
+use super::install::{Installation, admin_session, describe_backups};
+use super::layout::GRPC_PORT;
 use super::plan::{Plan, ServerPlan};
-use super::preflight::{self, require_unchanged};
+use super::preflight::{self, Purpose, require_unchanged};
 use super::record::{Phase, Record};
-use super::{HostArgs, addresses, request_error};
+use super::restore::{self, Restore};
+use super::{HostArgs, addresses, change, program, request_error};
 use crate::client::verbs::network::{EnableArgs, Transport};
 use crate::client::verbs::{access, token};
+use crate::console::write_lines;
 use crate::options::duration::{format_millis, parse_timeout};
 use crate::options::service_cidr::service_cidr;
 use crate::options::{GlobalOptions, settings};
@@ -14,6 +17,9 @@ use clap::Args;
 use fairlead_proto::convert::is_dns1123_subdomain;
 use fairlead_proto::v1::CreateTokenRequest;
 use fairlead_server::machine::ranges::Cidrs;
+use fairlead_server::storage::backup::SavedCluster;
+use std::net::SocketAddr;
+use std::path::PathBuf;
 use std::time::Duration;
 
 const DEFAULT_DOMAIN: &str = "cluster.local";
@@ -39,6 +45,12 @@ pub struct InitArgs {
     /// range that this host does not use]
     #[arg(long, value_name = "CIDR[,CIDR]")]
     pod_network_cidr: Option<Cidrs>,
+    /// Start the cluster from this backup, after all servers were lost; repeat the --cluster-domain that it had
+    #[arg(long, value_name = "FILE", conflicts_with_all = ["service_cidr", "node_port_range", "pod_network", "pod_network_cidr"])]
+    restore: Option<PathBuf>,
+    /// File with the age private key that opens an encrypted backup; can be repeated
+    #[arg(long, value_name = "FILE", requires = "restore")]
+    identity: Vec<PathBuf>,
     /// How long the printed join commands work; 0 means forever
     #[arg(long, default_value = "2h", value_name = "DURATION", value_parser = parse_timeout)]
     token_ttl: Duration,
@@ -49,38 +61,65 @@ pub struct InitArgs {
 /// Runs `init`.
 pub async fn run(global: &GlobalOptions, args: &InitArgs) -> anyhow::Result<()> {
     let _lock = preflight::lock_host(args.host.dry_run)?;
-    let earlier = preflight::earlier_set_up(&args.host)?;
-    let is_resumed = earlier.is_some();
-    let (record, plan) = match earlier {
-        Some((record, plan)) => args.require_same_cluster(&plan).map(|()| (record, plan))?,
-        None => examine_host(args)?,
-    };
-    let installation = Installation {
-        global,
-        args: &args.host,
-        plan: &plan,
-        token: None,
-        pod_network: args.pod_network(),
-        is_resumed,
-    };
-    if record.phase == Phase::Complete {
-        super::join::confirm_membership().await?;
-        if installation.pod_network.is_some() {
-            eprintln!(
-                "The cluster exists already; turn its pod network on or change it with `fairlead network enable`."
+    let earlier = preflight::earlier_set_up(&args.host, args.restore.is_none())?;
+    let mut saved = None;
+    match earlier {
+        Some((record, plan)) if record.phase == Phase::Complete => {
+            args.require_same_cluster(&plan)?;
+            anyhow::ensure!(
+                args.restore.is_none(),
+                "this host has a cluster, so nothing was changed; to replace it, run `fairlead leave --force` first"
             );
+            change::run(global, &change::Request::new(&args.host), record, plan).await?;
+            if args.pod_network().is_some() {
+                eprintln!(
+                    "The cluster exists already; turn its pod network on or change it with `fairlead network enable`."
+                );
+            }
         }
-    } else {
-        installation.run(record).await?;
+        Some((record, plan)) => {
+            args.require_same_cluster(&plan)?;
+            Installation { may_undo: false, ..args.installation(global, &plan) }.run(record).await?;
+        }
+        None => {
+            let restore = args.restore.as_deref().map(|file| Restore::new(file, &args.identity)).transpose()?;
+            let restored = restore::find_restored()?;
+            saved = restore.as_ref().map(Restore::read).transpose()?;
+            let (mut record, plan) = examine_host(args, saved.as_ref(), restored.as_ref())?;
+            record.restore = restore;
+            // Undoing would delete the data that was there before.
+            let (may_undo, is_restored) = (restored.is_none(), restored.is_some());
+            Installation { may_undo, is_restored, ..args.installation(global, &plan) }.run(record).await?;
+        }
     }
     if args.host.dry_run {
         println!("Nothing was changed.");
         return Ok(());
     }
-    print_join_commands(global, args.token_ttl).await
+    print_join_commands(global, args.token_ttl).await?;
+    write_lines(std::io::stdout(), &format!("\n{}", describe_backups()?));
+    if let (Some(saved), Some(plan)) = (saved, Record::load()?.and_then(|record| record.plan)) {
+        write_lines(std::io::stdout(), &format!("\n{}", describe_return(&saved, &plan)));
+    }
+    Ok(())
+}
+
+/// Says how the hosts of a cluster that was restored come back to it.
+fn describe_return(saved: &SavedCluster, plan: &Plan) -> String {
+    let nodes = if saved.members.iter().any(|(_, address)| *address == plan.peer_address()) {
+        "Nodes that are running return by themselves.".to_owned()
+    } else {
+        let server = SocketAddr::new(plan.address, GRPC_PORT);
+        format!("The nodes do not know this host's address. On each, run:\n\n  fairlead join --server {server}\n")
+    };
+    format!("{nodes}\nA former server that is still running needs the command for servers above.")
 }
 
 impl InitArgs {
+    fn installation<'a>(&'a self, global: &'a GlobalOptions, plan: &'a Plan) -> Installation<'a> {
+        Installation { pod_network: self.pod_network(), ..Installation::new(global, &self.host, plan) }
+    }
+
     fn pod_network(&self) -> Option<EnableArgs> {
         let (cidr, transport) = (self.pod_network_cidr, self.pod_network);
         (cidr.is_some() || transport.is_some()).then(|| EnableArgs { cidr, transport, ..EnableArgs::default() })
@@ -89,7 +128,8 @@ impl InitArgs {
     fn require_same_cluster(&self, plan: &Plan) -> anyhow::Result<()> {
         anyhow::ensure!(
             plan.is_first(),
-            "this host has joined a cluster, so nothing was changed; to create another one, run `fairlead leave` first"
+            "this host has joined a cluster, so nothing was changed; change it with `fairlead join`, or run `fairlead \
+             leave` before you create another one"
         );
         let range = plan.server.as_ref().and_then(|server| server.node_port_range.as_deref());
         require_unchanged(
@@ -106,30 +146,60 @@ impl InitArgs {
     }
 }
 
-fn examine_host(args: &InitArgs) -> anyhow::Result<(Record, Plan)> {
+/// `saved` is the cluster of `--restore`, and `restored` the one that is in the data directory already.
+fn examine_host(
+    args: &InitArgs,
+    saved: Option<&SavedCluster>,
+    restored: Option<&SavedCluster>,
+) -> anyhow::Result<(Record, Plan)> {
     let domain = args.cluster_domain.as_deref().unwrap_or(DEFAULT_DOMAIN);
     anyhow::ensure!(is_dns1123_subdomain(domain), "--cluster-domain: {domain:?} is not a lowercase DNS domain");
     args.node_port_range.as_deref().map(settings::parse_node_port_range).transpose()?;
     println!("==> Checking this host");
-    let (all, flag) = (addresses::read()?, args.host.address.as_deref());
+    let program = program::choose()?;
+    let (all, (address_choice, flag)) = (addresses::read()?, addresses::interpret(args.host.address.as_deref()));
     let address = addresses::choose(&all, flag, None)?;
-    let ranges = match args.service_cidr {
-        None => addresses::choose_range(address.ip)?,
-        given => service_cidr(given)?,
+    let (ranges, purpose) = match (saved.or(restored), args.service_cidr) {
+        (Some(cluster), given) => {
+            let given = given.map(|cidrs| cidrs.to_string());
+            let is_same = given.is_none_or(|given| given == cluster.service_cidr);
+            anyhow::ensure!(is_same, "--service-cidr: the restored cluster has {}", cluster.service_cidr);
+            (cluster.service_cidr.parse()?, Purpose::ExistingCluster)
+        }
+        (None, None) => (addresses::choose_range(address.ip)?, Purpose::NewCluster),
+        (None, given) => (service_cidr(given)?, Purpose::NewCluster),
     };
-    let dns_port = preflight::choose_dns_port(address.ip);
-    let plan = Plan {
+    let server = ServerPlan::new(preflight::choose_dns_port(address.ip));
+    let mut plan = Plan {
         name: preflight::host_name(&args.host)?,
         address: address.ip,
+        interface: address.interface.clone(),
+        address_choice,
         second_address: addresses::choose_second(&all, flag, &address, ranges)?,
-        server: Some(ServerPlan { dns_port, node_port_range: args.node_port_range.clone() }),
+        server: Some(ServerPlan { node_port_range: args.node_port_range.clone(), ..server }),
         other_servers: Vec::new(),
         ca_sha256: String::new(),
         cluster_domain: domain.to_owned(),
         service_cidr: ranges.to_string(),
     };
-    let openings = preflight::check_host(&args.host, &plan, &address, None)?;
-    Ok((Record::begin(plan.clone(), openings), plan))
+    args.host.apply_tls_names(&mut plan)?;
+    restored.map(|cluster| adopt_identity(&mut plan, cluster)).transpose()?;
+    let openings = preflight::check_host(&args.host, &plan, &address, purpose, None)?;
+    Ok((Record::begin(plan.clone(), openings, program), plan))
+}
+
+/// Makes the plan's server the member that `snapshot restore` has created.
+fn adopt_identity(plan: &mut Plan, restored: &SavedCluster) -> anyhow::Result<()> {
+    let [(name, address)] = restored.members.as_slice() else {
+        anyhow::bail!(
+            "the data was restored for several servers, which `init` cannot start together; delete it and run `fairlead \
+             init --restore FILE`, after which the others can join"
+        );
+    };
+    anyhow::ensure!(*name == plan.name, "the data was restored for the server {name}; pass --name {name}");
+    let founding_address = Some(address.clone()).filter(|address| *address != plan.peer_address());
+    plan.server.get_or_insert_default().founding_address = founding_address;
+    Ok(())
 }
 
 async fn print_join_commands(global: &GlobalOptions, ttl: Duration) -> anyhow::Result<()> {
@@ -155,6 +225,6 @@ async fn print_join_commands(global: &GlobalOptions, ttl: Duration) -> anyhow::R
          Keep these tokens secret: the first gives full access to the cluster. They {lifetime}, and\n\
          `fairlead token create --print-join-command` makes a new one."
     );
-    crate::console::write_lines(std::io::stdout(), &text);
+    write_lines(std::io::stdout(), &text);
     Ok(())
 }

@@ -1,16 +1,18 @@
 //! Carries out a plan: installs, configures and starts the daemons, and undoes that after a failure.
 
-use super::hosts_client::OwnIdentity;
+use super::config_file::{self, Settings};
+use super::hosts_client::{OwnIdentity, known_servers};
 use super::installed::Installed;
-use super::layout::{ADMIN_CONFIG, ADMIN_LINK, AGENT, DNS_PORT, Daemon, PROGRAM, SERVER};
+use super::layout::{ADMIN_CONFIG, ADMIN_LINK, AGENT, BACKUP_DIR, DNS_PORT, Daemon, SERVER, STANDBY_UNIT};
 use super::plan::Plan;
 use super::record::{Phase, Record};
-use super::{HostArgs, Steps, join, leave, request_error, units};
+use super::{HostArgs, Steps, join, leave, membership, program, request_error, uninstall, units};
 use crate::client::Session;
 use crate::client::verbs::manifests::{ManifestWriter, WriteArgs, WriteMode};
 use crate::client::verbs::{members, modify, network};
-use crate::options::GlobalOptions;
+use crate::options::{GlobalOptions, read_small_file};
 use crate::system::files;
+use crate::system::systemd::systemctl;
 use anyhow::Context as _;
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key, exposed, host};
 use fairlead_proto::token::JoinToken;
@@ -23,6 +25,8 @@ use tokio::time::{Instant, sleep};
 
 /// How long a started daemon has to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same for an agent whose node exists. It gets a certificate only once that node's lease has run out.
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(150);
 /// How long a new server has to receive the cluster's data.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(600);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -30,6 +34,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const OWN_TOKEN_SECONDS: u64 = 600;
 
 /// One run of `init` or `join` that changes the host.
+#[allow(clippy::struct_excessive_bools, reason = "independent facts")]
 pub struct Installation<'a> {
     pub global: &'a GlobalOptions,
     pub args: &'a HostArgs,
@@ -38,64 +43,107 @@ pub struct Installation<'a> {
     pub token: Option<&'a JoinToken>,
     /// The pod network that `init` turns on.
     pub pod_network: Option<network::EnableArgs>,
-    /// Whether an interrupted run has saved the record.
-    pub is_resumed: bool,
+    /// Whether a failure is undone. Otherwise the command has to be repeated.
+    pub may_undo: bool,
+    /// Whether the server's data directory has been filled from a backup beforehand.
+    pub is_restored: bool,
+    /// Whether the server joins anew, in place of one that the cluster does not know.
+    pub replaces_server: bool,
+    /// Whether the agent joins anew, because the servers do not accept its certificate.
+    pub replaces_certificate: bool,
 }
 
-impl Installation<'_> {
+impl<'a> Installation<'a> {
+    pub fn new(global: &'a GlobalOptions, args: &'a HostArgs, plan: &'a Plan) -> Self {
+        Self {
+            global,
+            args,
+            plan,
+            token: None,
+            pod_network: None,
+            may_undo: true,
+            is_restored: false,
+            replaces_server: false,
+            replaces_certificate: false,
+        }
+    }
+
+    /// Sets the host up, or changes it if the record is complete.
     pub async fn run(&self, mut record: Record) -> anyhow::Result<()> {
         if self.args.dry_run {
-            return self.run_steps(&record).await;
+            return self.run_steps(&mut record).await;
         }
-        record.save(Phase::Installing)?;
-        let Err(error) = self.run_steps(&record).await else { return record.save(Phase::Complete) };
-        if self.is_resumed {
-            anyhow::bail!("{error:#}\nRun the command again to go on, or `fairlead leave` to undo the set-up.");
+        let is_change = record.phase == Phase::Complete;
+        let Err(error) = self.complete(&mut record).await else { return Ok(()) };
+        if !self.may_undo {
+            let undo = if is_change { "" } else { ", or `fairlead leave` to undo the set-up" };
+            anyhow::bail!("{error:#}\nRun the command again to go on{undo}.");
         }
         eprintln!("The set-up failed, and is being undone.");
-        match leave::roll_back(record).await {
+        let undone = if is_change { self.revert(record).await } else { leave::roll_back(record).await };
+        let other_way = if is_change { "fairlead join --role agent" } else { "fairlead leave" };
+        match undone {
             Ok(()) => anyhow::bail!("{error:#}\nThis host is as it was before."),
             Err(undo) => anyhow::bail!(
-                "{error:#}\nThe set-up was not undone: {undo:#}\nRun the command again to go on, or `fairlead leave`."
+                "{error:#}\nThe set-up was not undone: {undo:#}\nRun the command again to go on, or `{other_way}`."
             ),
         }
     }
 
-    async fn run_steps(&self, record: &Record) -> anyhow::Result<()> {
+    async fn complete(&self, record: &mut Record) -> anyhow::Result<()> {
+        record.save(record.phase)?;
+        self.run_steps(record).await?;
+        record.replaced.clear();
+        record.restore = None;
+        record.save(Phase::Complete)
+    }
+
+    /// Goes back to the plan before this change.
+    async fn revert(&self, mut record: Record) -> anyhow::Result<()> {
+        let earlier = record.replaced.pop().context("there is no earlier plan")?;
+        record.replaced.extend(record.plan.replace(earlier.clone()));
+        Installation::new(self.global, self.args, &earlier).complete(&mut record).await
+    }
+
+    async fn run_steps(&self, record: &mut Record) -> anyhow::Result<()> {
         let (steps, plan) = (Steps { dry_run: self.args.dry_run }, self.plan);
-        for opening in &record.openings {
-            if steps.begin(&format!("Opening port {} in the firewall", opening.port)) {
-                opening.open()?;
-            }
+        let is_new_host = record.phase == Phase::Installing;
+        if plan.server.is_some() {
+            self.prepare_server(record, steps).await?;
+        } else if record.replaced.iter().any(|earlier| earlier.server.is_some()) {
+            remove_server(record, plan, steps).await?;
         }
-        let are_ports_open = !steps.dry_run || record.openings.is_empty();
-        if let Some(token) = self.token.filter(|_| plan.server.is_some() && are_ports_open && !has_joined(&SERVER)) {
-            if !steps.dry_run {
-                units::stop(SERVER.unit)?;
-            }
-            join::test_server_ports(plan, token).await?;
-        }
-        if units::needs_files() && steps.begin(&format!("Installing {PROGRAM} and the systemd units")) {
-            units::install_files()?;
+        let has_new_units = program::is_outdated(record);
+        if has_new_units && steps.begin(&format!("Installing {} and the systemd units", program::in_use(record))) {
+            program::install(record)?;
         }
         if !steps.dry_run {
+            program::restore_label(record);
             units::prepare()?;
+            if has_new_units {
+                systemctl(&["try-restart", STANDBY_UNIT])?;
+            }
         }
-        if let Some(server) = &plan.server
-            && steps.begin(&format!("Writing {} and starting the server", SERVER.config))
+        if let Some(restore) = &record.restore
+            && steps.begin(&format!("Restoring {}", restore.file.display()))
         {
-            self.start_server(record, &plan.server_config(server)).await?;
+            restore.run(plan).await?;
+        }
+        if plan.server.is_some() && steps.begin(&format!("Writing {} and starting the server", SERVER.config)) {
+            self.start_server(record, has_new_units).await?;
         }
         let mut cluster = None;
         if steps.begin(&format!("Writing {} and starting the agent", AGENT.config)) {
-            cluster = Some(self.start_agent(record).await?);
+            cluster = Some(self.start_agent(record, has_new_units).await?);
         }
-        if !self.args.no_dns
+        // Later on, `dns install` and `dns uninstall` change whether the host has this.
+        let wants_dns = !self.args.no_dns && (is_new_host || crate::host_dns::is_installed());
+        if wants_dns
             && steps.begin("Setting up the host's resolver")
             && let Some(cluster) = &cluster
         {
-            let result =
-                crate::host_dns::install_on_node(self.global, name_servers(cluster), &plan.cluster_domain).await;
+            let servers = name_servers(cluster, plan);
+            let result = crate::host_dns::install_on_node(self.global, servers, &plan.cluster_domain).await;
             result.context("failed to set up the resolver, which --no-dns leaves out")?;
         }
         if let Some(settings) = &self.pod_network
@@ -104,14 +152,51 @@ impl Installation<'_> {
             self.enable_pod_network(settings).await?;
         }
         // Last, because a learner can be taken out again without a risk to the quorum.
-        if plan.server.is_some() && !plan.is_first() && steps.begin("Promoting the server to a voter") {
+        let promotion = if is_new_host || self.replaces_server {
+            "Promoting the server to a voter"
+        } else {
+            "Checking that the server votes"
+        };
+        if plan.server.is_some() && !plan.is_first() && steps.begin(promotion) {
             self.promote().await?;
         }
         Ok(())
     }
 
-    async fn start_server(&self, record: &Record, config: &str) -> anyhow::Result<()> {
-        start_daemon(&SERVER, record, config, self.token).await?;
+    /// Makes way for the server, and checks that the others can reach it.
+    async fn prepare_server(&self, record: &Record, steps: Steps) -> anyhow::Result<()> {
+        for opening in &record.openings {
+            if steps.begin(&format!("Opening port {} in the firewall", opening.port)) {
+                opening.open()?;
+            }
+        }
+        if self.replaces_server && !files::entries(SERVER.data_dir).is_empty() {
+            // It may be newer than the backup that the cluster was restored from.
+            let kept = format!("{BACKUP_DIR}/server-{}", jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ"));
+            if steps.begin(&format!("Moving the data of a server that the cluster does not know to {kept}")) {
+                units::disable(SERVER.unit)?;
+                std::fs::rename(SERVER.data_dir, &kept)
+                    .with_context(|| format!("failed to move {}; empty it yourself", SERVER.data_dir))?;
+            }
+        }
+        let are_ports_open = !steps.dry_run || record.openings.is_empty();
+        if let Some(token) = self.token.filter(|_| are_ports_open && !has_joined(&SERVER)) {
+            if !steps.dry_run {
+                units::stop(SERVER.unit)?;
+            }
+            join::test_server_ports(self.plan, token).await?;
+        }
+        Ok(())
+    }
+
+    fn is_restoring(&self, record: &Record) -> bool {
+        self.is_restored || record.restore.is_some()
+    }
+
+    async fn start_server(&self, record: &Record, has_new_units: bool) -> anyhow::Result<()> {
+        let is_changed = configure(&SERVER, record, self.plan, Plan::server_settings)?;
+        let token = self.token.filter(|_| !has_joined(&SERVER));
+        start_daemon(&SERVER, token, is_changed || has_new_units).await?;
         let has_config = async || Ok(Path::new(ADMIN_CONFIG).exists().then_some(()));
         wait_for(SERVER.unit, "receive the cluster's data", CATCH_UP_TIMEOUT, has_config).await?;
         files::remove_if_present(Path::new(SERVER.token_file))?;
@@ -119,36 +204,59 @@ impl Installation<'_> {
             std::os::unix::fs::symlink(ADMIN_CONFIG, ADMIN_LINK)
                 .with_context(|| format!("failed to create {ADMIN_LINK}"))?;
         }
-        if self.plan.is_first() {
+        if self.plan.is_first() && record.phase == Phase::Installing && !self.is_restoring(record) {
             allow_node_services(&admin_session(self.global)?).await?;
         }
         Ok(())
     }
 
     /// Returns once the node has programmed the cluster's Services.
-    async fn start_agent(&self, record: &Record) -> anyhow::Result<ClusterDescription> {
-        let mut token = self.token.cloned();
-        if self.plan.server.is_some() && !has_joined(&AGENT) {
-            let request = CreateTokenRequest {
-                role: "agent".into(),
-                ttl_seconds: OWN_TOKEN_SECONDS,
-                single_use: true,
-                description: format!("agent of {}", self.plan.name),
-            };
-            let created = crate::client::verbs::token::create(&admin_session(self.global)?.servers, request).await;
-            token = Some(created.map_err(request_error)?.parse()?);
-        }
-        start_daemon(&AGENT, record, &self.plan.agent_config(), token.as_ref()).await?;
+    async fn start_agent(&self, record: &Record, has_new_units: bool) -> anyhow::Result<ClusterDescription> {
+        let read_certificate = || std::fs::read(Path::new(AGENT.data_dir).join(AGENT.certificate)).ok();
+        let rejected = read_certificate().filter(|_| self.replaces_certificate);
+        let token = if !has_joined(&AGENT) || rejected.is_some() { self.agent_token().await? } else { None };
+        let is_changed = configure(&AGENT, record, self.plan, Plan::agent_settings)?;
+        start_daemon(&AGENT, token.as_ref(), is_changed || has_new_units).await?;
+
         let (installed, servers) = (Installed::read()?, self.plan.servers());
-        let node = wait_for(AGENT.unit, "join", JOIN_TIMEOUT, async || OwnIdentity::node(&installed, &servers)).await?;
+        let joined = async || {
+            let is_rejected = rejected.is_some() && read_certificate() == rejected;
+            if is_rejected { Ok(None) } else { OwnIdentity::node(&installed, &servers) }
+        };
+        let timeout = if rejected.is_some() || self.is_restoring(record) { REJOIN_TIMEOUT } else { JOIN_TIMEOUT };
+        let mut node = wait_for(AGENT.unit, "join", timeout, joined).await?;
         files::remove_if_present(Path::new(AGENT.token_file))?;
+        if record.phase == Phase::Complete {
+            // The plan's servers may have left the cluster since.
+            node = OwnIdentity::node(&installed, &known_servers(&installed))?.unwrap_or(node);
+        }
+        let address = self.plan.address.to_string();
         let programmed = async || {
             let cluster = node.describe().await?;
             let progress = node.servers.wait_programmed(0, POLL_INTERVAL).await.map_err(request_error)?;
             let is_behind = progress.laggards.iter().any(|laggard| laggard.name == node.name);
-            Ok((!cluster.node_addresses.is_empty() && progress.nodes > 0 && !is_behind).then_some(cluster))
+            // The administrator may have given the node another address in its file.
+            let is_moved = record.replaced.iter().any(|earlier| earlier.address != self.plan.address);
+            let addresses = &cluster.node_addresses;
+            let is_registered = if is_moved { addresses.contains(&address) } else { !addresses.is_empty() };
+            Ok((is_registered && progress.nodes > 0 && !is_behind).then_some(cluster))
         };
         wait_for(AGENT.unit, "program the Services", JOIN_TIMEOUT, programmed).await
+    }
+
+    /// Returns the token with which the agent joins. A server makes one, because its own is for servers.
+    async fn agent_token(&self) -> anyhow::Result<Option<JoinToken>> {
+        if self.plan.server.is_none() {
+            return Ok(self.token.cloned());
+        }
+        let request = CreateTokenRequest {
+            role: "agent".into(),
+            ttl_seconds: OWN_TOKEN_SECONDS,
+            single_use: true,
+            description: format!("agent of {}", self.plan.name),
+        };
+        let created = crate::client::verbs::token::create(&admin_session(self.global)?.servers, request).await;
+        Ok(Some(created.map_err(request_error)?.parse()?))
     }
 
     async fn enable_pod_network(&self, settings: &network::EnableArgs) -> anyhow::Result<()> {
@@ -198,14 +306,63 @@ pub fn admin_session(global: &GlobalOptions) -> anyhow::Result<Session> {
     admin.session().map_err(request_error)
 }
 
-async fn start_daemon(daemon: &Daemon, record: &Record, config: &str, token: Option<&JoinToken>) -> anyhow::Result<()> {
-    let (path, is_new) = (Path::new(daemon.config), !has_joined(daemon));
-    // After an interruption, a daemon that has joined may have been configured further.
-    let is_original = std::fs::read_to_string(path).ok().as_ref() == record.originals.get(daemon.config);
-    if is_new || is_original {
-        files::replace(path, config.as_bytes()).with_context(|| format!("failed to write {}", daemon.config))?;
+/// Says where this host's server saves its backups.
+pub fn describe_backups() -> anyhow::Result<String> {
+    let server = Installed::read()?.server;
+    let every = server.get("backup-every").unwrap_or_else(|| "hour".to_owned());
+    Ok(match server.path("backup-dir") {
+        Some(directory) => format!(
+            "This server saves a backup to {} every {every}. Copy them to another machine, and keep them secret.",
+            directory.display()
+        ),
+        None => format!("This server saves no backups; set backup-dir in {}.", SERVER.config),
+    })
+}
+
+/// Takes the server of a host that stays a node out of the cluster, and deletes it.
+async fn remove_server(record: &mut Record, plan: &Plan, steps: Steps) -> anyhow::Result<()> {
+    let installed = Installed::read()?;
+    if !steps.dry_run && !has_joined(&SERVER) {
+        units::stop(SERVER.unit)?;
     }
-    if let Some(token) = token.filter(|_| is_new) {
+    let mut found = membership::Membership::default();
+    if has_joined(&SERVER) {
+        let servers = fairlead_agent::sync::merge_servers(&plan.other_servers, &known_servers(&installed));
+        found = membership::examine_member(&installed, &servers).await?;
+    }
+    if let Some(member) = &found.member
+        && steps.begin(&format!("Removing member {}", member.name))
+    {
+        member.remove_member().await?;
+        members::warn_of_two_voters(found.remaining_voters);
+    }
+    if steps.begin("Stopping the server, and deleting its data and credentials") {
+        units::disable(SERVER.unit)?;
+        uninstall::remove_server(record, &installed)?;
+    }
+    Ok(())
+}
+
+/// Writes a daemon's settings, and returns whether one that is running may have others.
+fn configure(daemon: &Daemon, record: &Record, plan: &Plan, settings: fn(&Plan) -> Settings) -> anyhow::Result<bool> {
+    let (path, wanted) = (Path::new(daemon.config), settings(plan));
+    let earlier: Vec<Settings> = record.replaced.iter().map(settings).collect();
+    let old = read_small_file(path).unwrap_or_default();
+    let has_settings = old.parse::<toml::Table>().is_ok_and(|table| !table.is_empty());
+    let new =
+        if has_settings { config_file::update(&old, &earlier, &wanted)? } else { config_file::render(daemon, &wanted) };
+    if new != old {
+        files::replace_keeping_access(path, new.as_bytes())
+            .with_context(|| format!("failed to write {}", daemon.config))?;
+    }
+    Ok(new != old || earlier.iter().any(|settings| *settings != wanted))
+}
+
+async fn start_daemon(daemon: &Daemon, token: Option<&JoinToken>, must_restart: bool) -> anyhow::Result<()> {
+    if must_restart {
+        units::stop(daemon.unit)?;
+    }
+    if let Some(token) = token {
         // A daemon reads its token only when it starts.
         units::stop(daemon.unit)?;
         let group = nix::unistd::Group::from_name(daemon.user)?.with_context(|| format!("no group {}", daemon.user))?;
@@ -250,8 +407,12 @@ async fn allow_node_services(session: &Session) -> anyhow::Result<()> {
     writer.send(&namespace).await.map(drop).map_err(request_error)
 }
 
-/// Returns the servers that a resolver can list, or `None` if it can list all. It cannot name a port.
-fn name_servers(cluster: &ClusterDescription) -> Option<Vec<String>> {
+/// Returns the servers that a resolver can list, or `None` if it can list all. It cannot name a port, and it does not
+/// follow an only server to another address.
+fn name_servers(cluster: &ClusterDescription, plan: &Plan) -> Option<Vec<String>> {
+    if cluster.members.len() == 1 && plan.server.is_some() && plan.follows_host() {
+        return Some(Vec::new());
+    }
     let addresses = cluster.members.iter().filter_map(|member| member.dns_address.parse::<SocketAddr>().ok());
     let usable: Vec<_> =
         addresses.filter(|address| address.port() == DNS_PORT).map(|address| address.to_string()).collect();

@@ -1,12 +1,12 @@
 //! The `join` command, which adds this host to a cluster as a node, or as a server and a node.
 
-use super::hosts_client::{Client, OwnIdentity, REQUEST_TIMEOUT, hosts_error, known_servers};
-use super::install::{Installation, has_joined};
-use super::installed::Installed;
-use super::layout::{AGENT, GRPC_PORT, PEER_PORT, SERVER};
+use super::hosts_client::{Client, REQUEST_TIMEOUT, hosts_error};
+use super::install::{Installation, describe_backups, has_joined};
+use super::layout::{AGENT, DAEMONS, GRPC_PORT, PEER_PORT, SERVER};
 use super::plan::{Plan, ServerPlan};
+use super::preflight::{self, Purpose};
 use super::record::{Phase, Record};
-use super::{HostArgs, addresses, preflight, request_error};
+use super::{HostArgs, addresses, change, program, request_error, units};
 use crate::client::config::parse_address;
 use crate::client::connect::ServerPool;
 use crate::client::diagnosis::check::host::ClockSkew;
@@ -15,7 +15,6 @@ use crate::client::retry::RequestKind;
 use crate::client::verbs::token::JoinRole;
 use crate::options::join_token::AddressedToken;
 use crate::options::{GlobalOptions, read_small_file};
-use crate::system::systemd::Unit;
 use anyhow::Context as _;
 use clap::Args;
 use fairlead_proto::tls::{self, Transport};
@@ -27,7 +26,9 @@ use std::io::{ErrorKind, IsTerminal as _};
 use std::net::{IpAddr, TcpListener};
 use std::time::Duration;
 
-const NEW_TOKEN_ADVICE: &str = "on a server, run `fairlead token create --print-join-command`";
+pub(super) const NEW_TOKEN_ADVICE: &str = "on a server, run `fairlead token create --print-join-command`";
+pub(super) const OTHER_CLUSTER: &str =
+    "this host already belongs to a cluster, so nothing was changed; to join another, run `fairlead leave` first";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum size of a token on standard input.
 const MAX_TOKEN_BYTES: u64 = 64 * 1024;
@@ -36,34 +37,68 @@ const MAX_TOKEN_BYTES: u64 = 64 * 1024;
 #[derive(Args)]
 pub struct JoinArgs {
     /// Token from `fairlead init` or `fairlead token create --print-join-command`; - reads it from standard input, and
-    /// --token-file from a file. A token without addresses (fl1) also needs --server
+    /// --token-file from a file. A token without addresses (fl1) also needs --server. A host that has joined needs one only to
+    /// become a server or to replace its certificate
     token: Option<String>,
-    /// What this host runs: an agent, or a server and an agent
-    #[arg(long, value_enum, default_value = "agent")]
-    role: JoinRole,
+    /// What this host runs: an agent, or a server and an agent. Without this flag, a host that has joined keeps its role
+    /// [default: agent]
+    #[arg(long, value_enum)]
+    role: Option<JoinRole>,
     #[command(flatten)]
     host: HostArgs,
 }
 
 /// Runs `join`.
 pub async fn run(global: &GlobalOptions, args: &JoinArgs) -> anyhow::Result<()> {
-    let given = read_token(global, args)?;
+    let is_set_up = Record::load().is_ok_and(|record| record.is_some_and(|record| record.phase == Phase::Complete));
+    let role = args.role.map(|role| matches!(role, JoinRole::Server));
+    let needs_token = !is_set_up || (role == Some(true) && !has_joined(&SERVER));
+    let (given, servers) = (read_token(global, args, needs_token)?, explicit_servers(global)?);
     let _lock = preflight::lock_host(args.host.dry_run)?;
-    let is_server = matches!(args.role, JoinRole::Server);
-    let earlier = preflight::earlier_set_up(&args.host)?;
-    let is_resumed = earlier.is_some();
-    let (record, plan) = match earlier {
-        None => examine_host(&args.host, &given, is_server).await?,
+    let plan = match preflight::earlier_set_up(&args.host, false)? {
+        Some((record, plan)) if record.phase == Phase::Complete => {
+            let request = change::Request { is_server: role, token: given.as_ref(), servers, host: &args.host };
+            let Some(plan) = change::run(global, &request, record, plan).await? else { return Ok(()) };
+            plan
+        }
+        earlier => {
+            let mut given = given.with_context(|| format!("no join token was given; {NEW_TOKEN_ADVICE}"))?;
+            if !servers.is_empty() {
+                given.servers = servers;
+            }
+            set_up(global, &args.host, &given, role.unwrap_or(false), earlier).await?
+        }
+    };
+    match (args.host.dry_run, &plan.server) {
+        (true, _) => println!("Nothing was changed."),
+        (_, Some(_)) => {
+            println!("{} is now a server and a node; see `fairlead get nodes`.", plan.name);
+            println!("{}", describe_backups()?);
+        }
+        (_, None) => {
+            println!("{} is now a node; see `fairlead check`, or `fairlead get nodes` on a server.", plan.name)
+        }
+    }
+    Ok(())
+}
+
+/// Sets up a new host, or completes the `interrupted` set-up.
+async fn set_up(
+    global: &GlobalOptions,
+    args: &HostArgs,
+    given: &AddressedToken,
+    is_server: bool,
+    interrupted: Option<(Record, Plan)>,
+) -> anyhow::Result<Plan> {
+    let may_undo = interrupted.is_none();
+    let (record, plan) = match interrupted {
+        None => examine_host(args, given, is_server).await?,
         Some((record, plan)) => {
-            anyhow::ensure!(
-                plan.ca_sha256 == hex(&given.token.ca_sha256)
-                    || (record.phase == Phase::Complete && is_of_own_cluster(&given.token, &plan).await),
-                "this host already belongs to a cluster, so nothing was changed; to join another, run `fairlead leave` first"
-            );
-            let role = role_name(plan.server.is_some());
-            preflight::require_unchanged("--role", Some(role_name(is_server)), role)?;
-            if record.phase == Phase::Complete {
-                return confirm_membership().await;
+            anyhow::ensure!(plan.ca_sha256 == hex(&given.token.ca_sha256), OTHER_CLUSTER);
+            preflight::require_unchanged("--role", Some(role_name(is_server)), role_name(plan.server.is_some()))?;
+            // After a reboot, a daemon could otherwise join, or take its ports, in the middle of the checks.
+            for daemon in DAEMONS.iter().filter(|daemon| !args.dry_run && !has_joined(daemon)) {
+                units::stop(daemon.unit)?;
             }
             if !has_joined(if is_server { &SERVER } else { &AGENT }) {
                 ask(&plan.other_servers, &given.token, request(&plan.name, plan.address, is_server)).await?;
@@ -71,50 +106,31 @@ pub async fn run(global: &GlobalOptions, args: &JoinArgs) -> anyhow::Result<()> 
             (record, plan)
         }
     };
-    Installation { global, args: &args.host, plan: &plan, token: Some(&given.token), pod_network: None, is_resumed }
-        .run(record)
-        .await?;
-    match (args.host.dry_run, is_server) {
-        (true, _) => println!("Nothing was changed."),
-        (_, true) => println!("{} is now a server and a node; see `fairlead get nodes`.", plan.name),
-        (_, false) => println!("{} is now a node; see `fairlead get nodes` on a server.", plan.name),
-    }
-    Ok(())
+    Installation { token: Some(&given.token), may_undo, ..Installation::new(global, args, &plan) }.run(record).await?;
+    Ok(plan)
 }
 
-/// Returns whether this host's servers accept a token, whose CA may be newer than the one with which the host joined.
-async fn is_of_own_cluster(token: &JoinToken, plan: &Plan) -> bool {
-    let servers = Installed::read().map_or_else(|_| plan.servers(), |installed| known_servers(&installed));
-    let Ok(pool) = pinned_pool(&servers, token, CONNECT_TIMEOUT) else { return false };
-    match send(&pool, token, request(&plan.name, plan.address, plan.server.is_some())).await {
-        Err(Failure::Server(problem)) => problem.reason == "AlreadyExists",
-        result => result.is_ok(),
-    }
-}
-
-/// Checks that a host that was set up earlier still works.
-pub async fn confirm_membership() -> anyhow::Result<()> {
-    let installed = Installed::read()?;
-    let confirm = async || {
-        for settings in installed.both().into_iter().filter(|settings| settings.has_data()) {
-            let unit = settings.daemon.unit;
-            anyhow::ensure!(
-                Unit::read(unit)?.has("ActiveState=active"),
-                "{unit} is not running; see `systemctl status {unit}`"
-            );
+/// Returns whether `servers` know a token of either role.
+pub(super) async fn is_accepted(servers: &[String], token: &JoinToken, plan: &Plan) -> bool {
+    let Ok(pool) = pinned_pool(servers, token, CONNECT_TIMEOUT) else { return false };
+    for is_server in [false, true] {
+        match send(&pool, token, request(&plan.name, plan.address, is_server)).await {
+            Ok(_) => return true,
+            Err(Failure::Server(problem)) if problem.reason == "AlreadyExists" => return true,
+            Err(Failure::Server(_)) => {}
+            Err(_) => return false,
         }
-        let node =
-            OwnIdentity::node(&installed, &known_servers(&installed))?.context("its agent has no certificate")?;
-        let cluster = node.describe().await?;
-        anyhow::ensure!(!cluster.node_addresses.is_empty(), "the cluster has no node named {}", cluster.name);
-        Ok(cluster.name)
-    };
-    let name = confirm().await.context("this host was set up earlier, and only `fairlead leave` undoes that")?;
-    println!("{name} is already part of the cluster; this host was not changed.");
-    Ok(())
+    }
+    false
 }
 
-fn read_token(global: &GlobalOptions, args: &JoinArgs) -> anyhow::Result<AddressedToken> {
+fn explicit_servers(global: &GlobalOptions) -> anyhow::Result<Vec<String>> {
+    let servers = global.server.iter().filter(|server| !server.is_empty()).map(|server| parse_address(server));
+    servers.collect::<Result<_, _>>().map_err(request_error)
+}
+
+/// Standard input is read without being named only if the command cannot do without a token.
+fn read_token(global: &GlobalOptions, args: &JoinArgs, needs_token: bool) -> anyhow::Result<Option<AddressedToken>> {
     let stdin =
         || fairlead_proto::text::read(std::io::stdin(), MAX_TOKEN_BYTES).context("failed to read standard input");
     let text = match (args.token.as_deref(), &global.token_file, std::env::var("FAIRLEAD_TOKEN")) {
@@ -123,27 +139,25 @@ fn read_token(global: &GlobalOptions, args: &JoinArgs) -> anyhow::Result<Address
         (Some(text), ..) => text.to_owned(),
         (_, Some(file), _) => read_small_file(file).with_context(|| format!("failed to read {}", file.display()))?,
         (.., Ok(text)) => text,
+        _ if !needs_token => return Ok(None),
         _ if std::io::stdin().is_terminal() => String::new(),
         _ => stdin()?,
     };
     anyhow::ensure!(!text.trim().is_empty(), "no join token was given; {NEW_TOKEN_ADVICE}");
-    let mut given: AddressedToken = text.parse()?;
-    let servers = global.server.iter().filter(|server| !server.is_empty()).map(|server| parse_address(server));
-    let servers = servers.collect::<Result<Vec<_>, _>>().map_err(request_error)?;
-    if !servers.is_empty() {
-        given.servers = servers;
-    }
+    let given: AddressedToken = text.parse()?;
     anyhow::ensure!(
-        !given.servers.is_empty(),
+        has_joined(&AGENT) || !given.servers.is_empty() || !explicit_servers(global)?.is_empty(),
         "this token names no server; add --server HOST:{GRPC_PORT}, or {NEW_TOKEN_ADVICE}"
     );
-    Ok(given)
+    Ok(Some(given))
 }
 
 async fn examine_host(args: &HostArgs, given: &AddressedToken, is_server: bool) -> anyhow::Result<(Record, Plan)> {
     println!("==> Checking this host and the cluster at {}", given.servers.join(", "));
+    let program = program::choose()?;
     let (reached, source) = find_reachable(&given.servers).await?;
-    let (all, flag, name) = (addresses::read()?, args.address.as_deref(), preflight::host_name(args)?);
+    let (all, name) = (addresses::read()?, preflight::host_name(args)?);
+    let (address_choice, flag) = addresses::interpret(args.address.as_deref());
     let address = addresses::choose(&all, flag, Some(source))?;
     let sent_ms = Timestamp::now().as_millisecond();
     let cluster = ask(&reached, &given.token, request(&name, address.ip, is_server)).await?.cluster.unwrap_or_default();
@@ -162,32 +176,38 @@ async fn examine_host(args: &HostArgs, given: &AddressedToken, is_server: bool) 
             other_servers.push(member.grpc_address.clone());
         }
     }
-    let plan = Plan {
+    let mut plan = Plan {
         name,
         address: address.ip,
+        interface: address.interface.clone(),
+        address_choice,
         second_address: addresses::choose_second(&all, flag, &address, cluster.service_cidr.parse()?)?,
-        server: is_server
-            .then(|| ServerPlan { dns_port: preflight::choose_dns_port(address.ip), node_port_range: None }),
+        server: is_server.then(|| ServerPlan::new(preflight::choose_dns_port(address.ip))),
         other_servers,
         ca_sha256: hex(&given.token.ca_sha256),
         cluster_domain: cluster.cluster_domain,
         service_cidr: cluster.service_cidr,
     };
-    let openings = preflight::check_host(args, &plan, &address, Some(skew))?;
-    Ok((Record::begin(plan.clone(), openings), plan))
+    args.apply_tls_names(&mut plan)?;
+    let openings = preflight::check_host(args, &plan, &address, Purpose::ExistingCluster, Some(skew))?;
+    Ok((Record::begin(plan.clone(), openings, program), plan))
 }
 
 fn role_name(is_server: bool) -> &'static str {
     if is_server { "server" } else { "agent" }
 }
 
-fn request(name: &str, address: IpAddr, is_server: bool) -> PreflightRequest {
+pub(super) fn request(name: &str, address: IpAddr, is_server: bool) -> PreflightRequest {
     let (role, name, address) = (role_name(is_server).to_owned(), name.to_owned(), address.to_string());
-    PreflightRequest { role, name, address, ..PreflightRequest::default() }
+    PreflightRequest { role, name, address, is_node: has_joined(&AGENT), ..PreflightRequest::default() }
 }
 
 /// Sends a request to servers that have the token's CA.
-async fn ask(servers: &[String], token: &JoinToken, request: PreflightRequest) -> anyhow::Result<PreflightResponse> {
+pub(super) async fn ask(
+    servers: &[String],
+    token: &JoinToken,
+    request: PreflightRequest,
+) -> anyhow::Result<PreflightResponse> {
     let result = send(&pinned_pool(servers, token, REQUEST_TIMEOUT)?, token, request).await;
     result.map_err(preflight_error)
 }
@@ -250,7 +270,7 @@ async fn find_reachable(servers: &[String]) -> anyhow::Result<(Vec<String>, IpAd
 }
 
 /// Fails unless a new server would reach the running members, and add to a cluster that is whole.
-async fn test_member_ports(cluster: &ClusterDescription) -> anyhow::Result<()> {
+pub(super) async fn test_member_ports(cluster: &ClusterDescription) -> anyhow::Result<()> {
     let running = cluster.members.iter().filter(|member| member.reachable);
     let addresses: Vec<&String> = running.flat_map(|member| [&member.grpc_address, &member.peer_address]).collect();
     let is_loopback =

@@ -1,11 +1,13 @@
-//! The files, users and units of an installation. They are those of the Debian package.
+//! The files, users and units of an installation. Those of a lone binary differ from the package's
+//! only in the places of the program and the unit files.
 
-pub const PROGRAM: &str = "/usr/bin/fairlead";
+/// The program of the package, which its units run.
+pub const PACKAGED_PROGRAM: &str = "/usr/bin/fairlead";
 pub const CONFIG_DIR: &str = "/etc/fairlead";
 pub const WORKLOADS_DIR: &str = fairlead_agent::workload::DEFAULT_DIR;
 pub const STATE_ROOT: &str = "/var/lib/fairlead";
 pub const BACKUP_DIR: &str = "/var/lib/fairlead/backups";
-pub const RECORD: &str = "/var/lib/fairlead/setup.json";
+pub const RECORD: &str = crate::system::SETUP_RECORD;
 /// The administrator's client configuration, which a server keeps current.
 pub const ADMIN_CONFIG: &str = "/var/lib/fairlead/server/admin.yaml";
 /// A link to [`ADMIN_CONFIG`], or the copy that Ansible makes.
@@ -76,20 +78,28 @@ pub const AGENT: Daemon = Daemon {
 
 pub const DAEMONS: [Daemon; 2] = [SERVER, AGENT];
 pub const STANDBY_UNIT: &str = "fairlead-dns-standby.service";
-pub const DRAIN_UNIT: &str = "fairlead-drain.service";
+/// The units that the others pull in.
+pub const HELPER_UNITS: [&str; 4] =
+    ["fairlead-drain.service", "fairlead-wait.service", "fairlead-dns-refresh.path", "fairlead-dns-refresh.service"];
 
-/// The files that a lone binary installs, with their text.
-pub const UNIT_FILES: [(&str, &str); 6] = [
-    ("/usr/lib/systemd/system/fairlead-server.service", packaged!("fairlead-server.service")),
-    ("/usr/lib/systemd/system/fairlead-agent.service", packaged!("fairlead-agent.service")),
-    ("/usr/lib/systemd/system/fairlead-dns-standby.service", packaged!("fairlead-dns-standby.service")),
-    ("/usr/lib/systemd/system/fairlead-drain.service", packaged!("fairlead-drain.service")),
-    ("/usr/lib/sysusers.d/fairlead.conf", packaged!("fairlead.sysusers")),
-    ("/usr/lib/tmpfiles.d/fairlead.conf", packaged!("fairlead.tmpfiles")),
+/// The files for systemd, with their text. A package has them below `/usr/lib`, and a lone binary below `/etc`.
+pub const UNIT_FILES: [(&str, &str); 9] = [
+    ("systemd/system/fairlead-server.service", packaged!("fairlead-server.service")),
+    ("systemd/system/fairlead-agent.service", packaged!("fairlead-agent.service")),
+    ("systemd/system/fairlead-dns-standby.service", packaged!("fairlead-dns-standby.service")),
+    ("systemd/system/fairlead-drain.service", packaged!("fairlead-drain.service")),
+    ("systemd/system/fairlead-wait.service", packaged!("fairlead-wait.service")),
+    ("systemd/system/fairlead-dns-refresh.service", packaged!("fairlead-dns-refresh.service")),
+    ("systemd/system/fairlead-dns-refresh.path", packaged!("fairlead-dns-refresh.path")),
+    ("sysusers.d/fairlead.conf", packaged!("fairlead.sysusers")),
+    ("tmpfiles.d/fairlead.conf", packaged!("fairlead.tmpfiles")),
 ];
 
 /// The directories that an installation creates, inner ones first.
 pub const DIRECTORIES: [&str; 6] = [SERVER.data_dir, AGENT.data_dir, BACKUP_DIR, WORKLOADS_DIR, CONFIG_DIR, STATE_ROOT];
+/// The directories of the system that a lone binary may have to create.
+pub const SYSTEM_DIRECTORIES: [&str; 4] =
+    ["/etc/sysusers.d", "/etc/tmpfiles.d", "/usr/local/bin", "/usr/local/libexec"];
 
 /// The first line of a workload file that `fairlead expose` wrote.
 pub const EXPOSED_HEADER: &str = fairlead_agent::workload::exposure::HEADER;
@@ -102,7 +112,7 @@ mod tests {
     fn unit_files_are_those_of_the_package() {
         let list = include_str!("../../../../deploy/package/files");
         let places = list.lines().filter_map(|line| line.split_whitespace().nth(1));
-        let packaged: Vec<_> = places.filter(|place| place.starts_with("usr/lib/")).collect();
-        assert_eq!(packaged, UNIT_FILES.map(|(path, _)| &path[1..]));
+        let packaged: Vec<_> = places.filter_map(|place| place.strip_prefix("usr/lib/")).collect();
+        assert_eq!(packaged, UNIT_FILES.map(|(path, _)| path));
     }
 }

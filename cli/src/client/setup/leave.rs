@@ -4,16 +4,16 @@
 
 use super::hosts_client::{OwnIdentity, known_servers};
 use super::installed::Installed;
-use super::layout::{AGENT, DRAIN_UNIT, SERVER, STANDBY_UNIT};
+use super::layout::{AGENT, HELPER_UNITS, SERVER, STANDBY_UNIT};
+use super::membership::{Membership, examine_member, is_own_address, unknown};
 use super::plan::Plan;
 use super::record::{Phase, Record};
 use super::{Steps, preflight, request_error, uninstall, units};
 use crate::client::programmed::describe_laggard;
 use crate::client::verbs::members::warn_of_two_voters;
+use crate::client::verbs::network::removal::Leftovers;
 use crate::system::systemd::Unit;
 use clap::Args;
-use fairlead_proto::v1::ClusterDescription;
-use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -34,14 +34,6 @@ pub struct LeaveArgs {
     dry_run: bool,
 }
 
-/// What the cluster has of this host.
-#[derive(Default)]
-struct Membership {
-    member: Option<OwnIdentity>,
-    node: Option<OwnIdentity>,
-    remaining_voters: usize,
-}
-
 /// Runs `leave`.
 pub async fn run(args: &LeaveArgs) -> anyhow::Result<()> {
     let _lock = preflight::lock_host(args.dry_run)?;
@@ -56,12 +48,14 @@ pub async fn run(args: &LeaveArgs) -> anyhow::Result<()> {
 }
 
 /// Undoes a set-up that has just failed. A server that may be a voter is kept unless it can be removed.
-pub async fn roll_back(record: Record) -> anyhow::Result<()> {
+pub async fn roll_back(mut record: Record) -> anyhow::Result<()> {
     let installed = Installed::read()?;
     let is_first = record.plan.as_ref().is_some_and(Plan::is_first);
     // The promotion follows the agent's start.
     let may_vote = !is_first && installed.server.has_joined() && installed.agent.has_joined();
-    let record = Record { phase: if is_first { Phase::Left } else { record.phase }, ..record };
+    if is_first {
+        record.phase = Phase::Left;
+    }
     leave(record, &installed, Steps { dry_run: false }, !may_vote).await
 }
 
@@ -76,13 +70,18 @@ async fn leave(mut record: Record, installed: &Installed, steps: Steps, force: b
         }
         result => result.map_err(|error| anyhow::anyhow!("{error:#}\nTo leave anyway, pass --force.")),
     };
-    let mut membership = Membership::default();
+    let (mut membership, mut node) = (Membership::default(), None);
     if record.phase != Phase::Left {
         println!("==> Checking that this host can leave");
         if record.phase == Phase::Installing && !steps.dry_run {
             settle_joins(installed).await?;
         }
-        excuse(examine(installed).await.map(|found| membership = found))?;
+        excuse(examine(installed).await.map(|found| (membership, node) = found))?;
+    }
+    let pod_network = Leftovers::find(&installed.agent.data_dir());
+    println!("This deletes:");
+    for line in uninstall::describe(&record, installed).into_iter().chain(pod_network.describe()) {
+        println!("  {line}");
     }
     if let Some(member) = &membership.member
         && steps.begin(&format!("Removing member {}", member.name))
@@ -94,7 +93,7 @@ async fn leave(mut record: Record, installed: &Installed, steps: Steps, force: b
         // A removed server would be restarted again and again.
         units::disable(SERVER.unit)?;
     }
-    if let Some(node) = &membership.node
+    if let Some(node) = &node
         && steps.begin(&format!("Draining node {}", node.name))
     {
         excuse(drain(node).await)?;
@@ -104,19 +103,24 @@ async fn leave(mut record: Record, installed: &Installed, steps: Steps, force: b
     }
     if steps.begin("Stopping the daemons") {
         [STANDBY_UNIT, AGENT.unit, SERVER.unit].into_iter().try_for_each(units::disable)?;
-        units::stop(DRAIN_UNIT)?;
+        HELPER_UNITS.into_iter().try_for_each(units::stop)?;
         // Ansible's rules for the servers' ports.
         if Unit::read(uninstall::FIREWALL_UNIT)?.is_loaded() {
             units::disable(uninstall::FIREWALL_UNIT)?;
         }
     }
-    if let Some(node) = &membership.node
+    if let Some(node) = &node
         && steps.begin(&format!("Deleting node {} and its pods", node.name))
     {
         excuse(node.delete_node().await.map(drop))?;
     }
     if !steps.dry_run {
         record.save_if_space(Phase::Left)?;
+    }
+    // The rules guard the containers, so those are cut off first.
+    if let Err(error) = pod_network.remove(steps) {
+        anyhow::ensure!(force, "{error:#}\nRun the command again, or pass --force to leave the network there.");
+        eprintln!("warning: {error:#}");
     }
     uninstall::run(&record, installed, steps).await?;
     if membership.member.is_some() {
@@ -142,24 +146,11 @@ async fn settle_joins(installed: &Installed) -> anyhow::Result<()> {
 }
 
 /// Asks the cluster about this host, and fails if it must not leave.
-async fn examine(installed: &Installed) -> anyhow::Result<Membership> {
-    let mut servers = known_servers(installed);
-    let mut membership = Membership::default();
-    let unknown = |error: anyhow::Error| error.context("failed to ask the cluster whether it can do without this host");
-    if let Some(member) = OwnIdentity::member(installed, &servers).map_err(unknown)? {
-        let cluster = member.describe().await.map_err(unknown)?;
-        let others = cluster.members.iter().filter(|other| other.name != cluster.name);
-        membership.remaining_voters = others.clone().filter(|other| other.voter).count();
-        if may_remove_member(&cluster, is_own_address)? {
-            // This host's server stops when it is removed, so its response could be lost.
-            servers = others.filter(|other| other.reachable).map(|other| other.grpc_address.clone()).collect();
-            membership.member =
-                OwnIdentity::member(installed, &servers)?.map(|own| OwnIdentity { name: cluster.name, ..own });
-        }
-    } else {
-        let has_database = installed.server.data_dir().join("db").exists();
-        anyhow::ensure!(!has_database, "the server has data but no certificate, so it may have the only copy");
-    }
+async fn examine(installed: &Installed) -> anyhow::Result<(Membership, Option<OwnIdentity>)> {
+    let known = known_servers(installed);
+    let membership = examine_member(installed, &known).await?;
+    let servers = if membership.member.is_some() { membership.other_servers.clone() } else { known };
+    let mut own_node = None;
     if let Some(node) = OwnIdentity::node(installed, &servers).map_err(unknown)? {
         let cluster = node.describe().await.map_err(unknown)?;
         let mut addresses = cluster.node_addresses.iter().filter_map(|address| address.parse().ok());
@@ -169,42 +160,9 @@ async fn examine(installed: &Installed) -> anyhow::Result<Membership> {
             cluster.name,
             cluster.node_addresses.join(", ")
         );
-        membership.node = Some(OwnIdentity { name: cluster.name, ..node });
+        own_node = Some(OwnIdentity { name: cluster.name, ..node });
     }
-    Ok(membership)
-}
-
-/// Returns whether this host is a member, and fails if the cluster needs it.
-fn may_remove_member(cluster: &ClusterDescription, is_own: fn(IpAddr) -> bool) -> anyhow::Result<bool> {
-    let Some(own) = cluster.members.iter().find(|member| member.name == cluster.name) else { return Ok(false) };
-    let name = &own.name;
-    anyhow::ensure!(
-        own.peer_address.parse::<SocketAddr>().map_or(true, |address| is_own(address.ip())),
-        "member {name} has the address {}, which this host lacks; unless this host is a copy of it, run `fairlead member \
-         remove {name}` first",
-        own.peer_address
-    );
-    let others: Vec<_> = cluster.members.iter().filter(|member| member.voter && member.name != *name).collect();
-    anyhow::ensure!(
-        !others.is_empty(),
-        "{name} is the only voting server, so leaving would delete the cluster's data and end the cluster; add another \
-         server first, or save the data with `fairlead snapshot save`"
-    );
-    let down: Vec<&str> = others.iter().filter(|member| !member.reachable).map(|member| member.name.as_str()).collect();
-    anyhow::ensure!(
-        !own.voter || down.len() * 2 < others.len(),
-        "without {name} the cluster would lose its quorum, because these servers are down: {}; start them, or remove \
-         them with `fairlead member remove`",
-        down.join(", ")
-    );
-    Ok(true)
-}
-
-fn is_own_address(ip: IpAddr) -> bool {
-    match super::addresses::read() {
-        Ok(all) => ip.is_loopback() || all.iter().any(|address| address.ip == ip),
-        Err(_) => UdpSocket::bind((ip, 0)).is_ok(),
-    }
+    Ok((membership, own_node))
 }
 
 async fn drain(node: &OwnIdentity) -> anyhow::Result<()> {
@@ -216,37 +174,4 @@ async fn drain(node: &OwnIdentity) -> anyhow::Result<()> {
         eprintln!("warning: {}", describe_laggard(laggard));
     }
     Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use fairlead_proto::v1::MemberDescription;
-
-    /// Each letter is a member: `v` a voter, `d` a voter that is down, and `l` a learner. This host is the first.
-    fn verdict(members: &str, is_own: fn(IpAddr) -> bool) -> String {
-        let member = |(index, state)| MemberDescription {
-            name: format!("n{index}"),
-            peer_address: format!("10.0.0.{index}:7401"),
-            voter: state != 'l',
-            reachable: state != 'd',
-            ..MemberDescription::default()
-        };
-        let members = members.chars().enumerate().map(member).collect();
-        let cluster = ClusterDescription { name: "n0".into(), members, ..ClusterDescription::default() };
-        may_remove_member(&cluster, is_own).map_or_else(|error| error.to_string(), |is_member| is_member.to_string())
-    }
-
-    #[test]
-    fn a_member_leaves_only_if_the_cluster_survives() {
-        for members in ["vv", "vvv", "dvv", "vvvd", "lv", "lvvd", "vvvvd"] {
-            assert_eq!(verdict(members, |_| true), "true", "{members}");
-        }
-        for (members, reason) in [("v", "only voting"), ("vl", "only voting"), ("vvd", "down: n2"), ("vvvdd", "n3, n4")]
-        {
-            assert!(verdict(members, |_| true).contains(reason), "{members}");
-        }
-        assert_eq!(verdict("", |_| true), "false");
-        assert!(verdict("vvv", |_| false).contains("which this host lacks"));
-    }
 }

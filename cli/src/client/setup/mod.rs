@@ -2,12 +2,15 @@
 //!
 //! - `init` and `join` examine the host (`preflight`, `addresses`, `firewall`) and decide on a `plan`.
 //! - `install` saves a `record` of the plan and of the host, and then carries the plan out.
+//! - On a host that is set up, `change` derives a new plan from the recorded one, and `install` carries that out too.
 //! - `leave` takes the host out of the cluster, and `uninstall` restores what the record describes.
 //!
 //! Invariant: nothing changes before the record is saved, and every later step can be repeated. Only the run that saved
 //! the record undoes it after a failure, because the cluster may have been used since.
 
 mod addresses;
+mod change;
+mod config_file;
 mod firewall;
 pub mod hosts_client;
 pub mod init;
@@ -16,9 +19,12 @@ pub mod installed;
 pub mod join;
 pub mod layout;
 pub mod leave;
+mod membership;
 mod plan;
-mod preflight;
+pub mod preflight;
+mod program;
 mod record;
+mod restore;
 mod uninstall;
 mod units;
 
@@ -37,10 +43,14 @@ pub struct HostArgs {
     /// Name of this host in the cluster [default: the hostname, in lower case]
     #[arg(long)]
     name: Option<String>,
-    /// Address at which the other hosts reach this one, one per IP family, or an interface [default: for init, the
-    /// host's only address; for join, its address towards the servers]
+    /// Address at which the other hosts reach this one, one per IP family, or an interface, or auto. The host follows a
+    /// change of its address unless you name one [default: for init, the host's only address; for join, its address
+    /// towards the servers]
     #[arg(long, value_name = "IP[,IP]|INTERFACE")]
     address: Option<String>,
+    /// Comma-separated extra DNS names and IP addresses for a server's certificate, such as a public name; "" removes them
+    #[arg(long, value_name = "NAME", value_delimiter = ',', value_parser = parse_tls_name)]
+    tls_names: Option<Vec<String>>,
     /// Leave the host's resolver as it is
     #[arg(long)]
     no_dns: bool,
@@ -53,6 +63,23 @@ pub struct HostArgs {
     /// Check the host and print the steps without making changes
     #[arg(long)]
     dry_run: bool,
+}
+
+impl HostArgs {
+    /// Gives the plan's server the TLS names of the flag, if it is there.
+    fn apply_tls_names(&self, plan: &mut plan::Plan) -> anyhow::Result<()> {
+        let Some(names) = &self.tls_names else { return Ok(()) };
+        let Some(server) = &mut plan.server else { anyhow::bail!("--tls-names is only for servers") };
+        server.tls_names = names.iter().filter(|name| !name.is_empty()).cloned().collect();
+        Ok(())
+    }
+}
+
+fn parse_tls_name(text: &str) -> Result<String, &'static str> {
+    let name = text.trim().to_ascii_lowercase();
+    let is_name = fairlead_proto::convert::is_dns1123_subdomain(name.strip_prefix("*.").unwrap_or(&name));
+    let is_valid = name.is_empty() || is_name || name.parse::<IpAddr>().is_ok();
+    if is_valid { Ok(name) } else { Err("must be a DNS name or an IP address") }
 }
 
 /// Prints the steps of a command as they begin.
@@ -96,10 +123,35 @@ pub(super) fn default_client_config() -> Result<Option<ClientConfig>, Failure> {
     }
     if files::is_present(layout::RECORD) {
         return Err(Failure::local(format!(
-            "only servers have the administrator's credentials; run this on one, or {advice}"
+            "only servers have the administrator's credentials; run this on one, or {advice}. On this node, root can \
+             run `check`, `why`, `status` and `get`"
         )));
     }
     Ok(None)
+}
+
+/// Says what to do about this host's server, if it has one that does not run.
+pub(super) fn stopped_server_advice() -> Option<String> {
+    record::Record::load().ok()??.plan?.server?;
+    let is_running = crate::system::systemd::Unit::read(layout::SERVER.unit).ok()?.has("ActiveState=active");
+    let stopped = "this host's server is not running; see `systemctl status fairlead-server`";
+    moved_server_advice().or_else(|| (!is_running).then(|| stopped.to_owned()))
+}
+
+/// Returns the command that moves this host's server, if that does not run because the host has lost its address.
+pub(super) fn moved_server_advice() -> Option<String> {
+    let plan = record::Record::load().ok()??.plan.filter(|plan| plan.server.is_some())?;
+    let all = addresses::read().ok()?;
+    let is_running = crate::system::systemd::Unit::read(layout::SERVER.unit).ok()?.has("ActiveState=active");
+    if (is_running && plan.follows_host()) || all.iter().any(|address| address.ip == plan.address) {
+        return None;
+    }
+    let new = addresses::choose(&all, Some(&plan.interface), None).or_else(|_| addresses::choose(&all, None, None));
+    let new = new.map_or_else(|_| "ADDRESS".to_owned(), |address| address.ip.to_string());
+    Some(format!(
+        "this host no longer has its server's address {}; give it back, or move the server with `fairlead join --address {new}`",
+        plan.address
+    ))
 }
 
 /// Returns the command that lets other hosts reach a local port, if the firewall blocks it.

@@ -4,24 +4,33 @@ use super::addresses::{self, HostAddress};
 use super::firewall::{self, Opening};
 use super::installed::Installed;
 use super::layout::{
-    ADMIN_LINK, DAEMONS, DNS_PORT, FALLBACK_DNS_PORT, GRPC_PORT, HTTPS_PORT, METRICS_PORT, PEER_PORT, SERVER,
+    ADMIN_LINK, AGENT, DAEMONS, DNS_PORT, FALLBACK_DNS_PORT, GRPC_PORT, HTTPS_PORT, METRICS_PORT, PEER_PORT, SERVER,
 };
 use super::plan::Plan;
-use super::record::{Lock, Phase, Record};
-use super::{HostArgs, require_root, units};
+use super::record::{Phase, Record};
+use super::{HostArgs, require_root, restore};
 use crate::client::diagnosis::check::host::{self, ClockSkew, Roles};
 use crate::client::diagnosis::check::{host_facts, topic};
 use crate::client::diagnosis::findings::{Finding, Level, any_wrong};
+use crate::options::read_small_file;
+use crate::system::lock::Lock;
 use crate::system::{files, systemd};
+use anyhow::Context as _;
 use fairlead_proto::convert::is_dns1123_subdomain;
+use fairlead_server::machine::ranges::Cidrs;
 use std::net::{IpAddr, Ipv4Addr, TcpListener, UdpSocket};
 use std::path::Path;
 
+const LOCK: &str = "/run/fairlead-setup.lock";
+/// How the configuration files of the Ansible roles begin.
+const ANSIBLE_HEADER: &str = "# Written by Ansible";
+
 /// Prefixes of the settings that `init` and `join` write or rely on. An environment file may have any other.
-const OWN_SETTINGS: [&str; 15] = [
+const OWN_SETTINGS: [&str; 16] = [
     "name",
     "node-name",
     "node-ip",
+    "node-interface",
     "node-port-range",
     "server",
     "join",
@@ -37,23 +46,34 @@ const OWN_SETTINGS: [&str; 15] = [
 ];
 
 /// Checks that the host can be changed, and takes the lock unless nothing will be.
-pub fn lock_host(dry_run: bool) -> anyhow::Result<Option<Lock>> {
+pub(super) fn lock_host(dry_run: bool) -> anyhow::Result<Option<Lock>> {
     require_root()?;
     anyhow::ensure!(
         systemd::is_running(),
         "this host does not run systemd, which this command needs for the daemons; run `fairlead server` and `fairlead \
          agent` under your init system instead, as \"Manual set-up\" in the manual describes"
     );
-    (!dry_run).then(Lock::acquire).transpose()
+    if dry_run {
+        return Ok(None);
+    }
+    let lock = Lock::try_acquire(LOCK).with_context(|| format!("failed to open {LOCK}"))?;
+    lock.map(Some).context("another `fairlead init`, `join` or `leave` is running on this host; wait for it to end")
 }
 
 /// Returns the record and plan of an earlier `init` or `join`. Without one, fails if the host was set up in another way.
-pub fn earlier_set_up(args: &HostArgs) -> anyhow::Result<Option<(Record, Plan)>> {
-    let Some(record) = Record::load()? else { return refuse_existing().map(|()| None) };
+pub(super) fn earlier_set_up(args: &HostArgs, may_be_restored: bool) -> anyhow::Result<Option<(Record, Plan)>> {
+    for daemon in DAEMONS {
+        anyhow::ensure!(
+            !read_small_file(Path::new(daemon.config)).is_ok_and(|text| text.starts_with(ANSIBLE_HEADER)),
+            "Ansible manages this host, so nothing was changed; change the inventory, and run the playbook again"
+        );
+    }
+    let Some(record) = Record::load()? else { return refuse_existing(may_be_restored).map(|()| None) };
     let plan = record.plan.clone().filter(|_| [Phase::Installing, Phase::Complete].contains(&record.phase));
     let Some(plan) = plan else { anyhow::bail!("an earlier `fairlead leave` did not finish; run it again first") };
     require_unchanged("--name", args.name.as_deref(), &plan.name)?;
-    if let Some(flag) = &args.address {
+    // An unfinished set-up has to be completed or undone first.
+    if let (Phase::Installing, (_, Some(flag))) = (record.phase, addresses::interpret(args.address.as_deref())) {
         let address = addresses::choose(&addresses::read()?, Some(flag), Some(plan.address))?;
         require_unchanged("--address", Some(&address.ip.to_string()), &plan.address.to_string())?;
     }
@@ -61,7 +81,7 @@ pub fn earlier_set_up(args: &HostArgs) -> anyhow::Result<Option<(Record, Plan)>>
 }
 
 /// Fails if a repeated command asks for something other than the first one.
-pub fn require_unchanged(flag: &str, given: Option<&str>, earlier: &str) -> anyhow::Result<()> {
+pub(super) fn require_unchanged(flag: &str, given: Option<&str>, earlier: &str) -> anyhow::Result<()> {
     anyhow::ensure!(
         given.is_none_or(|given| given == earlier),
         "this host was set up with {flag} {earlier}, so nothing was changed; to start over, run `fairlead leave` first"
@@ -69,11 +89,13 @@ pub fn require_unchanged(flag: &str, given: Option<&str>, earlier: &str) -> anyh
     Ok(())
 }
 
-fn refuse_existing() -> anyhow::Result<()> {
+fn refuse_existing(may_be_restored: bool) -> anyhow::Result<()> {
+    let is_restored = may_be_restored && restore::find_restored()?.is_some();
     let mut found = Vec::new();
     for settings in Installed::read()?.both() {
         let daemon = settings.daemon;
-        found.extend(settings.has_data().then(|| format!("{} is not empty", settings.data_dir().display())));
+        let has_data = settings.has_data() && (daemon.unit == AGENT.unit || !is_restored);
+        found.extend(has_data.then(|| format!("{} is not empty", settings.data_dir().display())));
         found.extend((!settings.file.is_empty()).then(|| format!("{} has settings", daemon.config)));
         let own = settings.environment.keys().filter(|key| OWN_SETTINGS.iter().any(|own| key.starts_with(own)));
         found.extend(own.map(|key| format!("{} sets {key}", daemon.environment)));
@@ -89,11 +111,11 @@ fn refuse_existing() -> anyhow::Result<()> {
         "Fairlead is already configured on this host, so nothing was changed. To start over, run `fairlead leave` first.\n  {}",
         found.join("\n  ")
     );
-    units::check_program()
+    Ok(())
 }
 
 /// Returns the name of this host in the cluster.
-pub fn host_name(args: &HostArgs) -> anyhow::Result<String> {
+pub(super) fn host_name(args: &HostArgs) -> anyhow::Result<String> {
     let name = args.name.clone().map_or_else(crate::options::host_name, Ok)?;
     anyhow::ensure!(
         is_dns1123_subdomain(&name),
@@ -105,7 +127,7 @@ pub fn host_name(args: &HostArgs) -> anyhow::Result<String> {
 }
 
 /// Returns the port on which a server at `address` can answer DNS queries.
-pub fn choose_dns_port(address: IpAddr) -> u16 {
+pub(super) fn choose_dns_port(address: IpAddr) -> u16 {
     if can_bind_dns(address, DNS_PORT) { DNS_PORT } else { FALLBACK_DNS_PORT }
 }
 
@@ -113,16 +135,27 @@ fn can_bind_dns(address: IpAddr, port: u16) -> bool {
     UdpSocket::bind((address, port)).is_ok() && TcpListener::bind((address, port)).is_ok()
 }
 
+/// What a host is checked for.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Purpose {
+    NewCluster,
+    /// The Service range is given already.
+    ExistingCluster,
+    /// The host is a node already.
+    Promotion,
+}
+
 /// Prints the plan and what is wrong with the host. Returns the firewall rules to add.
-pub fn check_host(
+pub(super) fn check_host(
     args: &HostArgs,
     plan: &Plan,
     address: &HostAddress,
+    purpose: Purpose,
     skew: Option<ClockSkew>,
 ) -> anyhow::Result<Vec<Opening>> {
     let (name, range) = (&plan.name, &plan.service_cidr);
     println!("  name {name}, address {} ({}), Service range {range}", plan.node_ips(), address.interface);
-    let roles = Roles { server: plan.server.is_some(), agent: true };
+    let roles = Roles { server: plan.server.is_some(), agent: purpose != Purpose::Promotion };
     let facts = host_facts::collect(roles, Path::new(SERVER.data_dir), Ok(Vec::from_iter(skew)));
     // The units set the limits, and the ports are not those of the defaults.
     let sections = host::evaluate(&host::HostFacts { ports: Vec::new(), ..facts });
@@ -130,7 +163,7 @@ pub fn check_host(
     let mut findings: Vec<Finding> = findings.filter(|finding| finding.topic != topic::FILES).collect();
     for overlap in addresses::describe_overlaps(range.parse()?)? {
         let text = format!("the Service range overlaps {overlap}");
-        let finding = match plan.is_first() {
+        let finding = match purpose == Purpose::NewCluster {
             true => Finding::wrong(text, "choose another --service-cidr; it cannot be changed later"),
             false => Finding::warn(text, "ClusterIPs in that network hide its hosts"),
         };
@@ -153,6 +186,36 @@ pub fn check_host(
         "this host failed a check, so nothing was changed; fix what is marked [wrong], or pass --skip-checks"
     );
     Ok(openings)
+}
+
+/// What `init` would do on this host without flags, for `check --pre`.
+pub struct Preview {
+    pub address: IpAddr,
+    pub dns_port: u16,
+    /// `None` if every default range overlaps a network of the host.
+    pub service_cidr: Option<Cidrs>,
+    /// About the address, the server's ports and the firewall.
+    pub findings: Vec<Finding>,
+}
+
+/// Returns `None` on a host where `init` does not apply.
+pub fn preview() -> Option<Preview> {
+    if !systemd::is_running() || require_root().is_err() {
+        return None;
+    }
+    let all = addresses::read().ok()?;
+    let mut findings = Vec::new();
+    let address = addresses::choose(&all, None, None).or_else(|error| {
+        let text = format!("{error:#}");
+        let mut lines = text.lines().map(|line| line.trim().to_owned());
+        let first = Finding::warn(lines.next().unwrap_or_default(), "`fairlead init` needs one of these flags");
+        findings.push(first.with_details(lines.collect()));
+        addresses::choose(&all, Some(&all.first().context("no address")?.ip.to_string()), None)
+    });
+    let address = address.ok()?;
+    let dns_port = choose_dns_port(address.ip);
+    findings.extend(check_ports(address.ip, dns_port).chain(firewall::examine(&address, dns_port, false).1));
+    Some(Preview { address: address.ip, dns_port, service_cidr: addresses::choose_range(address.ip).ok(), findings })
 }
 
 fn check_ports(address: IpAddr, dns_port: u16) -> impl Iterator<Item = Finding> {

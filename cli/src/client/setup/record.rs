@@ -1,20 +1,16 @@
 //! The record of a set-up: what was planned, how far it got, and how the host was before.
 
 use super::firewall::Opening;
-use super::layout::{ADMIN_LINK, DAEMONS, DIRECTORIES, PROGRAM, RECORD, UNIT_FILES};
+use super::layout::{ADMIN_LINK, BACKUP_DIR, DAEMONS, DIRECTORIES, PACKAGED_PROGRAM, RECORD, SYSTEM_DIRECTORIES};
 use super::plan::Plan;
+use super::restore::Restore;
 use crate::options::read_small_file;
 use crate::system::files;
 use anyhow::Context as _;
-use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{File, OpenOptions};
 use std::io::ErrorKind;
-use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::Path;
-
-const LOCK: &str = "/run/fairlead-setup.lock";
 
 /// How far a set-up or its removal has got.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -40,14 +36,26 @@ pub struct Record {
     /// The text of each configuration file that existed before.
     pub originals: BTreeMap<String, String>,
     pub openings: Vec<Opening>,
+    /// The path that the units run. Up to 0.3.0 it was always the package's.
+    #[serde(default)]
+    program: Option<String>,
+    /// While a repeated command changes the host, the plans that its files may still follow.
+    #[serde(default)]
+    pub replaced: Vec<Plan>,
+    /// The backup that the cluster starts from.
+    #[serde(default)]
+    pub restore: Option<Restore>,
+    /// Whether any backup on this host is from the running command, so that undoing the command deletes it.
+    #[serde(skip)]
+    pub owns_backups: bool,
 }
 
 impl Record {
     /// Describes the host as it is now, before `plan` is carried out.
-    pub fn begin(plan: Plan, openings: Vec<Opening>) -> Self {
+    pub fn begin(plan: Plan, openings: Vec<Opening>, program: String) -> Self {
         let configs = DAEMONS.map(|daemon| daemon.config);
-        let paths = UNIT_FILES.map(|(path, _)| path).into_iter().chain(DIRECTORIES).chain(configs);
-        let created = paths.chain([PROGRAM, ADMIN_LINK]).filter(|path| !files::is_present(path));
+        let paths = SYSTEM_DIRECTORIES.into_iter().chain(DIRECTORIES).chain(configs);
+        let created = paths.chain([&*program, ADMIN_LINK]).filter(|path| !files::is_present(path));
         let users = DAEMONS.map(|daemon| daemon.user).into_iter();
         let users = users.filter(|user| matches!(nix::unistd::User::from_name(user), Ok(None)));
         let original = |path: &str| Some((path.to_owned(), read_small_file(Path::new(path)).ok()?));
@@ -58,7 +66,15 @@ impl Record {
             created_users: users.map(str::to_owned).collect(),
             originals: configs.into_iter().filter_map(original).collect(),
             openings,
+            program: Some(program),
+            replaced: Vec::new(),
+            restore: None,
+            owns_backups: files::entries(BACKUP_DIR).is_empty(),
         }
+    }
+
+    pub fn program(&self) -> &str {
+        self.program.as_deref().unwrap_or(PACKAGED_PROGRAM)
     }
 
     pub fn load() -> anyhow::Result<Option<Self>> {
@@ -84,25 +100,5 @@ impl Record {
         let is_full =
             |cause: &std::io::Error| [ErrorKind::StorageFull, ErrorKind::QuotaExceeded].contains(&cause.kind());
         self.save(phase).or_else(|error| if error.downcast_ref().is_some_and(is_full) { Ok(()) } else { Err(error) })
-    }
-}
-
-/// Keeps a second `init`, `join` or `leave` from running on this host.
-pub struct Lock(#[expect(dead_code, reason = "held for its lock")] Flock<File>);
-
-impl Lock {
-    pub fn acquire() -> anyhow::Result<Self> {
-        let file = OpenOptions::new().append(true).create(true).mode(0o600).open(LOCK);
-        let file = file.with_context(|| format!("failed to open {LOCK}"))?;
-        // The previous holder may have removed the file after it was opened here.
-        let is_current = |lock: &Flock<File>| lock.metadata().is_ok_and(|metadata| metadata.nlink() > 0);
-        let lock = Flock::lock(file, FlockArg::LockExclusiveNonblock).ok().filter(is_current);
-        lock.map(Self).context("another `fairlead init`, `join` or `leave` is running on this host; wait for it to end")
-    }
-}
-
-impl Drop for Lock {
-    fn drop(&mut self) {
-        let _ = std::fs::remove_file(LOCK);
     }
 }

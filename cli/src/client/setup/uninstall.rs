@@ -2,11 +2,11 @@
 
 use super::installed::{Installed, Settings};
 use super::layout::{
-    ADMIN_LINK, AGENT, BACKUP_DIR, DAEMONS, DIRECTORIES, Daemon, EXPOSED_HEADER, PROGRAM, RECORD, STATE_ROOT,
-    UNIT_FILES,
+    ADMIN_LINK, AGENT, BACKUP_DIR, DAEMONS, DIRECTORIES, Daemon, EXPOSED_HEADER, RECORD, SERVER, STATE_ROOT,
+    SYSTEM_DIRECTORIES,
 };
 use super::record::Record;
-use super::{Steps, units};
+use super::{Steps, config_file, program};
 use crate::client::member_cache::MemberCache;
 use crate::options::read_small_file;
 use crate::system::systemd::{Unit, systemctl};
@@ -15,7 +15,7 @@ use anyhow::Context as _;
 use nix::unistd::{Group, User};
 use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, lchown};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 pub const FIREWALL_UNIT: &str = "fairlead-firewall.service";
 /// The lock of iptables-legacy, which the package's tmpfiles.d entry gives to the agent's group.
@@ -32,12 +32,41 @@ pub fn has_leftovers(installed: &Installed) -> anyhow::Result<bool> {
     Ok(found)
 }
 
-/// Restores the host that `record` describes. The configuration outlasts the data that it names, and the record goes last.
-pub async fn run(record: &Record, installed: &Installed, steps: Steps) -> anyhow::Result<()> {
-    if installed.agent.has_data() && steps.begin("Removing the rules from the kernel") {
-        let prefix = installed.agent.get("chain-prefix").unwrap_or_else(|| "KUBE".to_owned());
-        fairlead_agent::cleanup(&prefix, &installed.agent.data_dir()).await.context("failed to remove the rules")?;
+/// Returns what [`run`] deletes, one thing per line.
+pub fn describe(record: &Record, installed: &Installed) -> Vec<String> {
+    let mut lines = Vec::new();
+    if installed.server.has_data() {
+        lines.push(format!("the server's data and keys in {}", installed.server.data_dir().display()));
     }
+    if installed.agent.has_data() {
+        lines.push(format!("the node's rules, and its state and key in {}", installed.agent.data_dir().display()));
+    }
+    lines.extend(exposed_workloads(&installed.agent).iter().map(|path| format!("the exposure {}", path.display())));
+    let configured = installed.both().into_iter().filter(|settings| !settings.file.is_empty());
+    lines.extend(configured.map(|settings| format!("the settings in {}", settings.daemon.config)));
+    lines.extend(record.openings.iter().map(|opening| format!("the firewall's rule for port {}", opening.port)));
+    let own_files = program::installed_files(record);
+    if own_files.iter().any(|path| path == record.program()) {
+        lines.push(format!("the program {}", record.program()));
+    }
+    if own_files.iter().any(|path| path != record.program()) {
+        lines.push("the units and users that the set-up installed".to_owned());
+    }
+    lines
+}
+
+/// Removes what only a server has, from a host that stays a node. The server must have stopped.
+pub fn remove_server(record: &mut Record, installed: &Installed) -> anyhow::Result<()> {
+    close_ports(record, Steps { dry_run: false });
+    record.openings.clear();
+    delete_data(&installed.server)?;
+    [SERVER.token_file, ADMIN_LINK].into_iter().try_for_each(remove)?;
+    restore_config(record, &SERVER, program::is_packaged())?;
+    warn_of_backups();
+    Ok(())
+}
+
+fn close_ports(record: &Record, steps: Steps) {
     for opening in &record.openings {
         if steps.begin(&format!("Closing port {} in the firewall", opening.port))
             && let Err(error) = opening.close()
@@ -45,23 +74,38 @@ pub async fn run(record: &Record, installed: &Installed, steps: Steps) -> anyhow
             eprintln!("warning: {error:#}");
         }
     }
+}
+
+fn warn_of_backups() {
+    if !files::entries(BACKUP_DIR).is_empty() {
+        eprintln!("warning: the backups in {BACKUP_DIR} were kept; they contain the cluster's keys");
+    }
+}
+
+/// Restores the host that `record` describes. The configuration outlasts the data that it names, and the record goes last.
+pub async fn run(record: &Record, installed: &Installed, steps: Steps) -> anyhow::Result<()> {
+    if installed.agent.has_data() && steps.begin("Removing the rules from the kernel") {
+        let prefix = installed.agent.get("chain-prefix").unwrap_or_else(|| "KUBE".to_owned());
+        fairlead_agent::cleanup(&prefix, &installed.agent.data_dir()).await.context("failed to remove the rules")?;
+    }
+    close_ports(record, steps);
     if steps.begin("Deleting the data, credentials and configuration") {
         installed.both().into_iter().try_for_each(delete_data)?;
-        delete_exposed_workloads(&installed.agent)?;
+        exposed_workloads(&installed.agent).iter().try_for_each(remove)?;
         DAEMONS.map(|daemon| daemon.token_file).into_iter().chain([ADMIN_LINK]).try_for_each(remove)?;
+        if record.owns_backups {
+            files::entries(BACKUP_DIR).iter().try_for_each(remove)?;
+        }
         MemberCache::clear();
     }
     // A package that was installed since has taken over the program, the units and the users.
-    let has_own_files =
-        record.created.contains(PROGRAM) || UNIT_FILES.iter().any(|(path, _)| record.created.contains(*path));
-    let is_packaged = units::is_packaged();
+    let (own_files, is_packaged) = (program::installed_files(record), program::is_packaged());
     if !steps.dry_run {
         DAEMONS.iter().try_for_each(|daemon| restore_config(record, daemon, is_packaged))?;
     }
-    if has_own_files && !is_packaged && steps.begin("Removing the units, users and program that the set-up installed") {
-        record.created_users.iter().try_for_each(|user| remove_user(user))?;
-        let paths = UNIT_FILES.map(|(path, _)| path).into_iter().chain([PROGRAM]);
-        paths.filter(|path| record.created.contains(*path)).try_for_each(remove)?;
+    if !own_files.is_empty() && steps.begin("Removing the units, users and program that the set-up installed") {
+        record.created_users.iter().filter(|_| !is_packaged).try_for_each(|user| remove_user(user))?;
+        own_files.iter().try_for_each(remove)?;
     }
     if !steps.dry_run {
         systemctl(&["daemon-reload"])?;
@@ -84,8 +128,7 @@ fn delete_data(settings: &Settings) -> anyhow::Result<()> {
     let directory = settings.data_dir();
     if directory == Path::new(settings.daemon.data_dir) {
         let backups = settings.path("backup-dir");
-        let has_no_backups =
-            |entry: &&std::path::PathBuf| backups.as_ref().is_none_or(|backups| !backups.starts_with(entry));
+        let has_no_backups = |entry: &&PathBuf| backups.as_ref().is_none_or(|backups| !backups.starts_with(entry));
         return files::entries(&directory).iter().filter(has_no_backups).try_for_each(remove);
     }
     settings.daemon.secrets.iter().try_for_each(|name| remove(directory.join(name)))?;
@@ -95,11 +138,10 @@ fn delete_data(settings: &Settings) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn delete_exposed_workloads(agent: &Settings) -> anyhow::Result<()> {
-    let is_exposed = |path: &&std::path::PathBuf| {
-        path.is_file() && read_small_file(path).is_ok_and(|text| text.starts_with(EXPOSED_HEADER))
-    };
-    files::entries(agent.workloads_dir()).iter().filter(is_exposed).try_for_each(remove)
+fn exposed_workloads(agent: &Settings) -> Vec<PathBuf> {
+    let is_exposed =
+        |path: &PathBuf| path.is_file() && read_small_file(path).is_ok_and(|text| text.starts_with(EXPOSED_HEADER));
+    files::entries(agent.workloads_dir()).into_iter().filter(is_exposed).collect()
 }
 
 /// Puts the original file back. One that has settings of the administrator's is saved first.
@@ -108,10 +150,10 @@ fn restore_config(record: &Record, daemon: &Daemon, is_packaged: bool) -> anyhow
     remove(files::temporary_path(path))?;
     let Ok(text) = read_small_file(path) else { return Ok(()) };
     let original = record.originals.get(daemon.config).map_or(daemon.default_config, String::as_str);
-    let written = record.plan.iter().flat_map(|plan| {
-        plan.server.as_ref().map(|server| plan.server_config(server)).into_iter().chain([plan.agent_config()])
-    });
-    if !written.chain([original.to_owned()]).any(|known| known == text) {
+    let plans = record.plan.iter().chain(&record.replaced);
+    let written = plans.flat_map(|plan| [plan.server_settings(), plan.agent_settings()]);
+    let mut known = written.map(|settings| config_file::render(daemon, &settings)).chain([original.to_owned()]);
+    if !known.any(|known| config_file::is_same(&known, &text)) {
         let saved = path.with_added_extension("saved");
         files::replace_with(&saved, text.as_bytes(), 0o600, None)
             .with_context(|| format!("failed to save {}", daemon.config))?;
@@ -148,13 +190,14 @@ fn remove_user(name: &str) -> anyhow::Result<()> {
 
 /// Removes the record, and the directories that the set-up created unless they hold the administrator's files.
 fn remove_directories(record: &Record, is_packaged: bool) -> anyhow::Result<()> {
-    if !files::entries(BACKUP_DIR).is_empty() {
-        eprintln!("warning: the backups in {BACKUP_DIR} were kept; they contain the cluster's keys");
-    }
+    warn_of_backups();
     // systemd creates the daemons' directories, and the package the others.
     let is_ours =
         |path: &&str| record.created.contains(*path) && (!is_packaged || path.starts_with(&format!("{STATE_ROOT}/")));
     for directory in DIRECTORIES.into_iter().filter(is_ours) {
+        let _ = std::fs::remove_dir(directory);
+    }
+    for directory in SYSTEM_DIRECTORIES.into_iter().filter(|directory| record.created.contains(*directory)) {
         let _ = std::fs::remove_dir(directory);
     }
     remove(RECORD)?;

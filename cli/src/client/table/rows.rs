@@ -12,6 +12,14 @@ use std::collections::BTreeMap;
 /// How many endpoints are listed before "+ N more...".
 const MAX_LISTED_ENDPOINTS: usize = 3;
 const UNKNOWN: &str = "<unknown>";
+/// The columns that a node's view cannot fill. Their defaults would look like facts.
+const NOT_IN_VIEW: [(Kind, &str); 5] = [
+    (Kind::Service, "SELECTOR"),
+    (Kind::Service, "ENDPOINTS"),
+    (Kind::Node, "STATUS"),
+    (Kind::Node, "ROLES"),
+    (Kind::Node, "VERSION"),
+];
 
 /// The cluster state that the CLI's own columns need in addition to the object.
 #[derive(Clone, Debug, Default)]
@@ -20,6 +28,10 @@ pub struct TableContext {
     pub endpoints: BTreeMap<(String, String), EndpointCount>,
     /// The revisions that the nodes have acknowledged, if known.
     pub nodes: Option<Vec<NodeProgress>>,
+    /// The names of the members. A node with such a name is on a server's host.
+    pub servers: Vec<String>,
+    /// Whether the objects come from a node's view, which has only some of their fields.
+    pub is_node_view: bool,
 }
 
 /// A summary of a Service's endpoints.
@@ -54,6 +66,13 @@ pub fn cells(resource: &Resource, value: &Value, context: &TableContext, now: Ti
         Kind::Node => add_node_cells(&mut cells, value, context),
         _ => {}
     }
+    if context.is_node_view {
+        for ((title, _), cell) in columns(resource).iter().zip(&mut cells) {
+            if NOT_IN_VIEW.contains(&(resource.kind, title)) {
+                UNKNOWN.clone_into(cell);
+            }
+        }
+    }
     cells
 }
 
@@ -65,7 +84,7 @@ fn add_service_cells(cells: &mut Vec<String>, service: &Value, context: &TableCo
     cells.push(context.nodes.as_deref().map_or_else(|| UNKNOWN.to_owned(), |nodes| programmed(nodes, revision)));
 }
 
-/// Appends the agent's progress, and fills in the agent's version if the Node has none.
+/// Appends the agent's progress, and fills in the role of a server, and the agent's version if the Node has none.
 fn add_node_cells(cells: &mut Vec<String>, node: &Value, context: &TableContext) {
     let name = str_at(node, "/metadata/name");
     let Some(progress) = context.nodes.iter().flatten().find(|progress| progress.name == name) else {
@@ -74,6 +93,10 @@ fn add_node_cells(cells: &mut Vec<String>, node: &Value, context: &TableContext)
     for (column, cell) in table::column_list(TableKind::Node).iter().zip(cells.iter_mut()) {
         if column.name == "Version" && cell.is_empty() && !progress.version.is_empty() {
             *cell = format!("v{}", progress.version.trim_start_matches('v'));
+        }
+        if column.name == "Roles" && context.servers.iter().any(|server| server == name) {
+            let labelled = cell.split(',').filter(|role| !["<none>", "server"].contains(role));
+            *cell = labelled.chain(["server"]).collect::<Vec<_>>().join(",");
         }
     }
     let mode = if progress.mode.is_empty() { "<none>" } else { &progress.mode };
@@ -151,6 +174,8 @@ mod tests {
             "ports": [{"port": 80, "nodePort": 30080, "protocol": "TCP"}, {"port": 53, "protocol": "UDP"}]}});
         let count = EndpointCount { ready: 1, total: 2, revision: 9 };
         let context = TableContext {
+            servers: Vec::new(),
+            is_node_view: false,
             endpoints: [(("default".to_owned(), "web".to_owned()), count)].into(),
             nodes: Some(vec![node_progress("a", true, 9), node_progress("b", true, 8), node_progress("c", false, 9)]),
         };

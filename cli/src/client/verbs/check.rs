@@ -3,12 +3,14 @@
 use crate::client::diagnosis::check::host::Roles;
 use crate::client::diagnosis::check::node_facts::{self, PROGRAMMED_TIMEOUT};
 use crate::client::diagnosis::check::{
-    Section, addresses, cluster, cluster_facts, count_findings, endpoints, host, host_facts, nodes, overlaps,
-    render_sections, service_facts, tolerate_service_faults,
+    Section, addresses, cluster, cluster_facts, compact, count_findings, endpoints, host, host_facts, nodes, overlaps,
+    render_sections, service_facts, tolerate_service_faults, topic,
 };
-use crate::client::diagnosis::findings::{Level, TextOrJson};
+use crate::client::diagnosis::findings::{Finding, Level, TextOrJson};
 use crate::client::failure::Failure;
+use crate::client::local::{self, LocalNode};
 use crate::client::output::print;
+use crate::client::setup::preflight::{self, Preview};
 use crate::options::GlobalOptions;
 use crate::options::service_cidr::{configured_service_cidr, service_cidr};
 use clap::builder::FalseyValueParser;
@@ -16,6 +18,7 @@ use clap::{Args, ValueEnum};
 use fairlead_proto::v1::StatusResponse;
 use fairlead_server::machine::ranges::Cidrs;
 use serde_json::{Value, json};
+use std::io::IsTerminal as _;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 
@@ -47,6 +50,9 @@ pub struct CheckArgs {
     /// Only warn about faults of single Services, such as backends that are not ready or an address in conflict
     #[arg(long, env = "FAIRLEAD_TOLERATE_SERVICE_FAULTS", value_parser = FalseyValueParser::new())]
     tolerate_service_faults: bool,
+    /// On a terminal, print every check and not only the problems; any other output always has all
+    #[arg(long)]
+    all: bool,
     /// Output format
     #[arg(short, long, value_enum, default_value = "text")]
     output: TextOrJson,
@@ -60,6 +66,8 @@ pub struct CheckArgs {
 pub async fn run(global: &GlobalOptions, args: &CheckArgs) -> Result<(), Failure> {
     let result = if args.pre {
         check_host(global, args).await.map(|host_sections| (host_sections, Vec::new()))
+    } else if let Some(node) = LocalNode::open(global) {
+        Ok((local::check::sections(&node).await, Vec::new()))
     } else {
         check_cluster(global).await
     };
@@ -68,7 +76,8 @@ pub async fn run(global: &GlobalOptions, args: &CheckArgs) -> Result<(), Failure
         tolerate_service_faults(&mut sections);
     }
     let ok = count_findings(&sections, Level::Wrong) == 0;
-    print(&args.output.render_with(|| render_sections(&sections), || to_json(&sections, nodes))?)?;
+    let render = if std::io::stdout().is_terminal() && !args.all { compact::render } else { render_sections };
+    print(&args.output.render_with(|| render(&sections), || to_json(&sections, nodes))?)?;
     if ok { Ok(()) } else { Err(Failure::Silent) }
 }
 
@@ -94,13 +103,18 @@ async fn check_host(global: &GlobalOptions, args: &CheckArgs) -> Result<Vec<Sect
     let roles = Roles { server: args.role != Some(HostRole::Agent), agent: args.role != Some(HostRole::Server) };
     let data_dir = args.data_dir.clone().unwrap_or_else(|| "/var/lib/fairlead/server".into());
     let status = server_result.as_ref().ok().map(|(status, _)| status);
-    let (ranges, origin) = service_range(args, status)?;
+    // With a data directory of its own, the server is not one that `init` or `join` sets up.
+    let preview = (roles.server && args.data_dir.is_none()).then(preflight::preview).flatten();
+    let (ranges, origin) = service_range(args, status, preview.as_ref())?;
     let members = status.iter().flat_map(|status| &status.members).map(|member| &member.grpc_address);
     let servers: Vec<IpAddr> =
         members.chain(&global.server).filter_map(|text| Some(text.parse::<SocketAddr>().ok()?.ip())).collect();
     let task = tokio::task::spawn_blocking(move || {
         let mut sections =
             host::evaluate(&host_facts::collect(roles, &data_dir, server_result.map(|(_, skews)| skews)));
+        if let Some(preview) = preview {
+            apply_preview(&mut sections, preview);
+        }
         let overlapping = fairlead_agent::host::find_overlaps(&ranges.iter().collect::<Vec<_>>(), &servers);
         sections.push(overlaps::evaluate(ranges, origin, &overlapping.map_err(|error| error.to_string())));
         sections
@@ -108,15 +122,35 @@ async fn check_host(global: &GlobalOptions, args: &CheckArgs) -> Result<Vec<Sect
     task.await.map_err(|error| Failure::local(error.to_string()))
 }
 
+/// Judges the host as `init` and `join` do, which choose their ports, and whose units set the limits.
+fn apply_preview(sections: &mut Vec<Section>, preview: Preview) {
+    let Preview { address, dns_port, mut findings, .. } = preview;
+    if !findings.iter().any(|finding| finding.topic == topic::PORTS) {
+        let dns = SocketAddr::new(address, dns_port);
+        findings.insert(0, Finding::ok(format!("the server's ports are free; it would answer DNS queries on {dns}")));
+    }
+    for section in sections.iter_mut() {
+        section.findings.retain(|finding| finding.topic != topic::FILES);
+        if section.name == "ports" {
+            section.findings = std::mem::take(&mut findings);
+        }
+    }
+    sections.retain(|section| !section.findings.is_empty());
+}
+
 /// Returns the Service range that `--pre` checks, and where it came from.
-fn service_range(args: &CheckArgs, status: Option<&StatusResponse>) -> Result<(Cidrs, &'static str), Failure> {
+fn service_range(
+    args: &CheckArgs,
+    status: Option<&StatusResponse>,
+    preview: Option<&Preview>,
+) -> Result<(Cidrs, &'static str), Failure> {
     let cluster_ranges = status.and_then(|status| status.service_cidr.parse().ok());
     let (ranges, origin) = match (args.service_cidr, cluster_ranges) {
         (Some(from_flag), _) => (Some(from_flag), "from --service-cidr"),
         (None, Some(cluster_ranges)) => return Ok((cluster_ranges, "the cluster's")),
         (None, None) => match configured_service_cidr() {
             Ok(Some(configured)) => (Some(configured), "from this host's server settings"),
-            Ok(None) => (None, "the default"),
+            Ok(None) => (preview.and_then(|preview| preview.service_cidr), "the default"),
             Err(_) => (None, "the default; this host's server settings are unreadable or invalid"),
         },
     };
@@ -148,8 +182,13 @@ async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Valu
     let outside = crate::client::diagnosis::check::conditions::check_pod_network(&status.nodes);
     sections.extend(outside.map(|finding| Section::new("pod network", vec![finding])));
     let mut node_results = nodes::evaluate(&status, revision, &dataplanes);
+    nodes::note_responding_hosts(&mut node_results, &node_facts::responding_hosts(&servers, &status.nodes).await);
     nodes::add_resolution(&mut node_results, expected.as_ref(), &dataplanes);
     nodes::add_path_failures(&mut node_results, &tests);
     sections.extend(nodes::sections(&node_results));
+    if let Some(advice) = crate::client::setup::moved_server_advice().filter(|_| global.config.is_none()) {
+        let finding = Finding::wrong("this host's server cannot run", advice).with_topic(topic::MEMBERS);
+        sections.insert(0, Section::new("this host", vec![finding]));
+    }
     Ok((sections, nodes::to_json(&node_results)))
 }

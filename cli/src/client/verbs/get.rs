@@ -6,6 +6,7 @@ use crate::client::failure::Failure;
 use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter, Selection};
 use crate::client::files::Files;
 use crate::client::kinds::Resource;
+use crate::client::local::{self, LocalNode};
 use crate::client::output::{DisplayObject, Format, join_labels, print, sorted_pairs, str_at};
 use crate::client::table::Aligner;
 use crate::client::table::rows::{TableContext, cells, columns};
@@ -99,6 +100,15 @@ pub async fn run(global: &GlobalOptions, args: &GetArgs) -> Result<(), Failure> 
             "--revision requires an object name and cannot be combined with --watch or --watch-only",
         ));
     }
+    if let Some(node) = LocalNode::open(global) {
+        let needs_server = has_selector || args.watch || args.watch_only || args.revision.is_some();
+        if needs_server || !args.files.filename.is_empty() {
+            return Err(Failure::local("on a node, `get` only lists; for this, run it on a server or pass --config"));
+        }
+        eprintln!("This is what node {} knows; a server has all objects and fields.", node.name);
+        let selected = local::objects::select(&node, &targets, if args.all_namespaces { "" } else { &node.namespace })?;
+        return finish(args, None, &node.namespace, &format, &targets, selected).await;
+    }
     let mut session = global.session()?;
     if args.stale {
         session.servers = session.servers.with_stale_reads();
@@ -106,18 +116,30 @@ pub async fn run(global: &GlobalOptions, args: &GetArgs) -> Result<(), Failure> 
     if args.watch || args.watch_only {
         return watch::run(global, &session, &targets, args, &format).await;
     }
-    let mut selected = if args.files.filename.is_empty() {
+    let selected = if args.files.filename.is_empty() {
         session.select(&targets, &args.filter(&session)).await?
     } else {
         session.select_files(&args.files, "get").await?
     };
+    finish(args, Some(&session), &session.namespace, &format, &targets, selected).await
+}
+
+/// Prints the selected objects, and returns the failures. Without a `session`, the columns that need one are unknown.
+async fn finish(
+    args: &GetArgs,
+    session: Option<&Session>,
+    namespace: &str,
+    format: &Format,
+    targets: &Targets,
+    mut selected: Selection,
+) -> Result<(), Failure> {
     if args.ignore_not_found {
         selected.failures.retain(|failure| !failure.is_not_found());
     }
     if let Some(path) = &args.sort_by {
         sort::by_path(path, &mut selected.objects)?;
     }
-    let print_result = args.print(&session, &format, &targets, &selected).await;
+    let print_result = args.print(session, namespace, format, targets, &selected).await;
     print_result.and_then(|()| Failure::combine(selected.failures))
 }
 
@@ -135,7 +157,8 @@ impl GetArgs {
 
     async fn print(
         &self,
-        session: &Session,
+        session: Option<&Session>,
+        namespace: &str,
         format: &Format,
         targets: &Targets,
         selected: &Selection,
@@ -154,13 +177,15 @@ impl GetArgs {
             if selected.failures.is_empty() && !self.ignore_not_found {
                 let in_namespace =
                     !self.all_namespaces && targets.types.iter().any(|resource| resource.is_namespaced());
-                let namespace_suffix =
-                    if in_namespace { format!(" in {} namespace.", session.namespace) } else { String::new() };
+                let namespace_suffix = if in_namespace { format!(" in {namespace} namespace.") } else { String::new() };
                 eprintln!("No resources found{namespace_suffix}");
             }
             return Ok(());
         }
-        let context = session.fetch_table_context(&selected.objects, wide).await?;
+        let context = match session {
+            Some(session) => session.fetch_table_context(&selected.objects, wide).await?,
+            None => TableContext { is_node_view: true, ..TableContext::default() },
+        };
         let mut groups: Vec<(&'static Resource, Vec<&DisplayObject>)> = Vec::new();
         for object in &selected.objects {
             match groups.iter_mut().find(|(resource, _)| *resource == object.resource) {

@@ -20,6 +20,9 @@ use std::fs::File;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
+/// Default for `--bump-revision`.
+pub const DEFAULT_REVISION_BUMP: u64 = 1_000_000_000;
+
 /// Subcommands of `snapshot`.
 #[derive(Debug, Subcommand)]
 pub enum SnapshotVerb {
@@ -90,7 +93,7 @@ pub struct RestoreArgs {
     #[arg(long)]
     initial_cluster: Option<String>,
     /// Least amount to add to the snapshot's revision; use the same value for every member
-    #[arg(long, default_value_t = 1_000_000_000, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000_000))]
+    #[arg(long, default_value_t = DEFAULT_REVISION_BUMP, value_parser = clap::value_parser!(u64).range(1..=1_000_000_000_000))]
     bump_revision: u64,
 }
 

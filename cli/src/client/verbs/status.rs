@@ -2,6 +2,7 @@
 
 use crate::client::diagnosis::check::timing::format_micros;
 use crate::client::failure::Failure;
+use crate::client::local::{self, LocalNode};
 use crate::client::output::{print, to_json_string, to_yaml_string};
 use crate::client::table::Aligner;
 use crate::console::escape_line;
@@ -22,23 +23,30 @@ pub struct StatusArgs {
     output: String,
 }
 
+type Renderer = fn(&Value) -> Result<String, Failure>;
+
 /// Runs `status`.
 ///
 /// # Errors
 /// Fails if the output format is unknown or no server responds.
 pub async fn run(global: &GlobalOptions, args: &StatusArgs) -> Result<(), Failure> {
-    let render: fn(&StatusResponse) -> Result<String, Failure> = match args.output.as_str() {
-        "table" | "wide" | "" => |status| Ok(render_table(status)),
-        "json" => |status| to_json_string(&to_json(status)),
-        "yaml" => |status| to_yaml_string(&to_json(status)),
+    let render: Option<Renderer> = match args.output.as_str() {
+        "table" | "wide" | "" => None,
+        "json" => Some(to_json_string),
+        "yaml" => Some(to_yaml_string),
         other => {
             return Err(Failure::local(format!(
                 "unable to match a printer suitable for the output format {other:?}, allowed formats are: table,json,yaml"
             )));
         }
     };
-    let status = global.session()?.servers.status().await?;
-    print(&render(&status)?)
+    let (text, value) = if let Some(node) = LocalNode::open(global) {
+        local::status::fetch(&node).await?
+    } else {
+        let status = global.session()?.servers.status().await?;
+        (render_table(&status), to_json(&status))
+    };
+    print(&render.map_or(Ok(text), |render| render(&value))?)
 }
 
 /// Converts the status to the form that `-o json` prints. Scripts rely on its keys.
@@ -95,7 +103,7 @@ fn member_to_json(member: &MemberStatus) -> Value {
     })
 }
 
-fn node_to_json(node: &NodeProgress) -> Value {
+pub fn node_to_json(node: &NodeProgress) -> Value {
     json!({
         "name": node.name,
         "live": node.live,

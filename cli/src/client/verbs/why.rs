@@ -9,6 +9,7 @@ use crate::client::diagnosis::why::{Diagnosis, ServiceFacts, diagnose_missing_qu
 use crate::client::failure::Failure;
 use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
 use crate::client::kinds::{Resource, SERVICES};
+use crate::client::local::{self, LocalNode};
 use crate::client::output::print;
 use crate::client::verbs::status::describe_missing_quorum;
 use crate::console::escape_line;
@@ -40,23 +41,37 @@ pub struct WhyArgs {
 /// # Errors
 /// Fails if no server responds. Returns [`Failure::Silent`] if the diagnosis finds a problem.
 pub async fn run(global: &GlobalOptions, args: &WhyArgs) -> Result<(), Failure> {
-    let session = global.session()?;
     let path = args.service.trim_start_matches("service/").trim_start_matches("svc/");
-    let (namespace, name) = path.split_once('/').unwrap_or((session.namespace.as_str(), path));
-    let mut facts = ServiceFacts { namespace: namespace.to_owned(), name: name.to_owned(), ..ServiceFacts::default() };
+    let named = |default: &str| {
+        let (namespace, name) = path.split_once('/').unwrap_or((default, path));
+        ServiceFacts { namespace: namespace.to_owned(), name: name.to_owned(), ..ServiceFacts::default() }
+    };
+    let (facts, diagnosis) = if let Some(node) = LocalNode::open(global) {
+        let mut facts = named(&node.namespace);
+        let diagnosis = local::why::diagnose(&node, &mut facts).await;
+        (facts, diagnosis)
+    } else {
+        let session = global.session()?;
+        diagnose(&session, named(&session.namespace)).await?
+    };
+    print(&args.output.render_with(|| render_text(&facts, &diagnosis), || to_json(&facts, &diagnosis))?)?;
+    if any_wrong(diagnosis.findings.iter()) { Err(Failure::Silent) } else { Ok(()) }
+}
+
+/// Completes `facts`, which have the Service's name, and returns them with the diagnosis.
+async fn diagnose(session: &Session, mut facts: ServiceFacts) -> Result<(ServiceFacts, Diagnosis), Failure> {
     let service = tokio::select! {
-        service = get_settled_service(&session, namespace, name) => Ok(service?),
-        reason = wait_for_missing_quorum(&session) => Err(reason),
+        service = get_settled_service(session, &facts.namespace, &facts.name) => Ok(service?),
+        reason = wait_for_missing_quorum(session) => Err(reason),
     };
     let diagnosis = match service {
         Ok(service) => {
-            facts = collect_facts(&session, ServiceFacts { service, ..facts }).await?;
+            facts = collect_facts(session, ServiceFacts { service, ..facts }).await?;
             diagnose_service(&facts)
         }
         Err(reason) => diagnose_missing_quorum(&reason),
     };
-    print(&args.output.render_with(|| render_text(&facts, &diagnosis), || to_json(&facts, &diagnosis))?)?;
-    if any_wrong(diagnosis.findings.iter()) { Err(Failure::Silent) } else { Ok(()) }
+    Ok((facts, diagnosis))
 }
 
 /// Gets the Service, after a short wait if its LoadBalancer address is still being probed.

@@ -88,6 +88,7 @@ admin:
 
 import glob
 import hashlib
+import json
 import os
 import pwd
 import re
@@ -101,6 +102,7 @@ PROGRAM = "/usr/bin/fairlead"
 SERVER = "/var/lib/fairlead/server"
 AGENT = "/var/lib/fairlead/agent"
 FOUNDING = "/var/lib/fairlead/founding"
+SETUP_RECORD = "/var/lib/fairlead/setup.json"
 REJECTIONS = ("SSLV3_ALERT_CERTIFICATE_EXPIRED", "SSLV3_ALERT_CERTIFICATE_REVOKED", "TLSV1_ALERT_UNKNOWN_CA")
 # OpenSSL's verification errors for a chain that leads to no trusted CA.
 UNKNOWN_ISSUER = (2, 19, 20)
@@ -229,6 +231,15 @@ def certificate_status(state_dir, servers):
     return status
 
 
+def node_ip(agent_settings: str) -> str:
+    """Returns the node's addresses. For an agent that finds them itself, these are the ones of the last `init` or `join`."""
+    configured = setting(agent_settings, "node-ip")
+    if configured.split(",")[0] not in ("", "0.0.0.0", "::"):
+        return configured
+    plan = json.loads(text_of(SETUP_RECORD) or "{}").get("plan") or {}
+    return ",".join(plan[key] for key in ("address", "second_address") if plan.get(key))
+
+
 def main():
     """Looks, and tells."""
     options = {"staged": {"type": "path", "default": ""}, "servers": {"type": "list", "elements": "str", "default": []}}
@@ -252,8 +263,8 @@ def main():
     agent_settings = text_of("/etc/fairlead/agent.toml")
     agent.update(
         name=setting(agent_settings, "node-name"),
-        node_ip=setting(agent_settings, "node-ip"),
-        from_command=os.path.exists("/var/lib/fairlead/setup.json") and not agent_settings.startswith("# Written by Ansible"),
+        node_ip=node_ip(agent_settings),
+        from_command=os.path.exists(SETUP_RECORD) and not agent_settings.startswith("# Written by Ansible"),
     )
     module.exit_json(
         changed=False,

@@ -1,7 +1,7 @@
 //! Evaluates the facts collected from the servers into findings. Pure.
 
 use crate::client::diagnosis::check::host::{ClockSkew, check_skew};
-use crate::client::diagnosis::check::{Section, clocks, timing, topic};
+use crate::client::diagnosis::check::{Section, backups, clocks, timing, topic};
 use crate::client::diagnosis::findings::Finding;
 use crate::options::duration::format_millis;
 use fairlead_proto::v1::{HistoryEvent, MemberStatus, NodeProgress, StatusResponse, TokenStatus};
@@ -73,6 +73,7 @@ pub fn evaluate_status(status: &StatusResponse, rechecks: &[StatusResponse]) -> 
         Section::new("servers", check_servers(status, rechecks)),
         Section::new("alarms", check_alarms(status)),
         Section::new("timing", timing::evaluate(&status.members)),
+        Section::new("backups", Vec::from_iter(backups::evaluate(&status.members))),
     ];
     sections.into_iter().filter(|section| !section.findings.is_empty()).collect()
 }
@@ -107,10 +108,16 @@ fn check_member(member: &MemberStatus, highest_index: u64) -> Finding {
         return Finding::warn(error.clone(), "fairlead member list").with_topic(topic::MEMBERS);
     }
     if !error.is_empty() {
-        let hint = format!(
-            "run `systemctl status fairlead-server` on {name}, and check that the other servers can reach its \
-                 port 7401"
-        );
+        // Only a host that runs refuses a connection. The words are the C library's.
+        let hint = if error.contains("refused") {
+            format!("run `systemctl status fairlead-server` on {name}")
+        } else {
+            format!(
+                "check that {name} is switched on, still has the address {}, and that no firewall blocks that port; if \
+                 it is gone for good, run `fairlead member remove {name}`",
+                member.peer_address
+            )
+        };
         return Finding::wrong(format!("{name} is unreachable from the other servers: {error}"), hint)
             .with_topic(topic::MEMBERS);
     }
@@ -181,7 +188,7 @@ fn check_digests(status: &StatusResponse, rechecks: &[StatusResponse]) -> Option
         return None;
     }
     let hint = "the leader stops a member that differs from the majority; keep its data for analysis, run \
-         `fairlead member remove` for it, and start it with an empty data directory and --join";
+         `fairlead member remove` for it, and add it again with `fairlead join --role server`";
     Some(Finding::wrong(format!("the state digests of {first} and {second} differ"), hint).with_topic(topic::DIGESTS))
 }
 
@@ -316,7 +323,8 @@ fn check_tokens(cluster: &ClusterFacts) -> Vec<Finding> {
     let non_expiring = tokens.iter().filter(|token| token.expires.is_empty() && !token.single_use);
     for token in non_expiring {
         let text = format!("token {} never expires and lets any number of {}s join", token.id, token.role);
-        let hint = format!("run `fairlead token delete {}`, and create a token with --ttl when you need one", token.id);
+        let hint =
+            format!("run `fairlead token delete {}`, and `fairlead token create --ttl 1h` when you need one", token.id);
         findings.push(Finding::warn(text, hint).with_topic(topic::TOKENS));
     }
     findings.extend(tokens.iter().filter_map(|token| clocks::check_token(token, &cluster.status)));
@@ -436,7 +444,7 @@ mod tests {
                 |facts| facts.status.members[0].error = "no answer within 1 s".into(),
                 Level::Wrong,
                 "n1 is unreachable from the other servers: no answer within 1 s",
-                "systemctl status",
+                "switched on",
             ),
             (|facts| facts.status.members[1].leader = false, Level::Wrong, "the cluster has no leader", "7401"),
             (
@@ -459,7 +467,7 @@ mod tests {
                 },
                 Level::Wrong,
                 "the state digests of n1 and n2 differ",
-                "--join",
+                "join --role server",
             ),
             (
                 |facts| facts.servers[0].clock = Ok(ClockSkew { server: "n1".into(), low_ms: 2_000, high_ms: 2_100 }),

@@ -533,7 +533,7 @@ mod tests {
                 "cannot listen on 7400/tcp: address in use",
                 "--listen-grpc",
             ),
-            (|host| host.disk.bytes.0 = 255 * MIB, Level::Wrong, "255 MiB free", "--min-free-mib"),
+            (|host| host.disk.bytes.0 = 255 * MIB, Level::Wrong, "255 MiB free", "min-free-mib"),
             (|host| host.disk.bytes.0 = 257 * MIB, Level::Warn, "257 MiB free", "2 GiB"),
             (|host| host.disk.filesystem = "tmpfs", Level::Wrong, "tmpfs", "power failure"),
             (|host| host.disk.filesystem = "nfs", Level::Warn, "network file system", "use a local disk"),

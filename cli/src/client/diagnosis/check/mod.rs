@@ -4,9 +4,11 @@
 //! others turn the facts into findings. Each finding with a hint names a section of CHECKS.md.
 
 pub mod addresses;
+pub mod backups;
 pub mod clocks;
 pub mod cluster;
 pub mod cluster_facts;
+pub mod compact;
 pub mod conditions;
 pub mod endpoints;
 pub mod host;
@@ -35,6 +37,7 @@ macro_rules! topics {
 
 topics! {
     ALARMS = "alarms",
+    BACKUPS = "backups",
     BRIDGES = "bridges",
     CERTIFICATES = "certificates",
     CLOCKS = "clocks",
@@ -130,15 +133,19 @@ pub fn render_sections(sections: &[Section]) -> String {
             text.push_str(&finding.render(true));
         }
     }
+    text + &summarize(sections)
+}
+
+/// Returns the last line of the report.
+fn summarize(sections: &[Section]) -> String {
     let incomplete = sections.iter().flat_map(|section| &section.findings).filter(|item| item.incomplete).count();
-    text.push_str(&match (count_findings(sections, Level::Wrong), count_findings(sections, Level::Warn)) {
+    match (count_findings(sections, Level::Wrong), count_findings(sections, Level::Warn)) {
         (0, _) if incomplete > 0 => format!("No check failed, but {incomplete} could not be completed.\n"),
         (0, 0) => "All is well.\n".to_owned(),
         (0, 1) => "All is well, with 1 warning.\n".to_owned(),
         (0, warnings) => format!("All is well, with {warnings} warnings.\n"),
         _ => "Something is wrong.\n".to_owned(),
-    });
-    text
+    }
 }
 
 #[cfg(test)]

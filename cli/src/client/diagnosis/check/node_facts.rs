@@ -4,11 +4,13 @@
 use crate::client::connect::ServerPool;
 use crate::client::diagnosis::check::resolution::Expected;
 use crate::client::diagnosis::paths::{self, PathTests};
+use crate::client::diagnosis::why::nodes::outage;
 use crate::client::failure::Failure;
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key};
 use fairlead_proto::v1::{
-    DataplaneRequest, GetRequest, Kind, ListRequest, NodeDataplane, Object, OutsideDnsQuery, ResolveQuery,
+    DataplaneRequest, GetRequest, Kind, ListRequest, NodeDataplane, NodeProgress, Object, OutsideDnsQuery, ResolveQuery,
 };
+use fairlead_server::machine::derive::AGENT_NOT_RESPONDING;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -59,4 +61,15 @@ async fn choose_service(servers: &ServerPool) -> Option<(ResolveQuery, Expected)
     }
     let request = ListRequest { kind: Kind::Service.into(), limit: CANDIDATE_SERVICES, ..ListRequest::default() };
     servers.list(request).await.ok()?.items.iter().find_map(to_query)
+}
+
+/// Returns the nodes that have lost their lease although their hosts respond. A user who may not list Nodes gets none.
+pub async fn responding_hosts(servers: &ServerPool, nodes: &[NodeProgress]) -> Vec<String> {
+    let get = async |node: &NodeProgress| {
+        let key = Some(Key::new(Kind::Node, "", node.name.as_str()).to_wire());
+        let (name, reason) =
+            outage(servers.get(GetRequest { key, ..GetRequest::default() }).await.ok()?.object?.as_node()?)?;
+        (reason == AGENT_NOT_RESPONDING).then_some(name)
+    };
+    futures::future::join_all(nodes.iter().filter(|node| !node.live).map(get)).await.into_iter().flatten().collect()
 }

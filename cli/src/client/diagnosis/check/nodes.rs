@@ -30,7 +30,8 @@ pub fn evaluate_to_json(status: &StatusResponse, dataplanes: &[NodeDataplane]) -
 pub fn sections(evaluated: &[NodeFindings]) -> Vec<Section> {
     let section = |entry: &NodeFindings| Section::new(format!("node {}", entry.node), entry.findings.clone());
     if evaluated.is_empty() {
-        let no_nodes = Finding::wrong("no node has an agent", "run `fairlead agent --server HOST:7400` on each node");
+        let no_nodes =
+            Finding::wrong("no node has an agent", "add hosts with `fairlead token create --print-join-command`");
         return vec![Section::new("nodes", vec![no_nodes.with_topic(topic::NODES)])];
     }
     evaluated.iter().map(section).collect()
@@ -94,10 +95,9 @@ fn check_node(node: &NodeProgress, revision: u64, dataplane: Option<&NodeDatapla
         } else {
             format!("the agent has sent no heartbeat for {silent_for}, and is no longer connected")
         };
-        let hint = format!(
-            "run `systemctl status fairlead-agent` on {}; the node keeps its current rules in the meantime",
-            node.name
-        );
+        let name = &node.name;
+        // A dead host loses its lease within seconds.
+        let hint = if node.live { describe_agent_remedy(name) } else { describe_host_remedy(name) };
         return vec![Finding::wrong(text, hint).with_topic(topic::NODES)];
     };
     let mut findings = check_progress(node, revision, check_drift(node, dataplane));
@@ -110,9 +110,30 @@ fn check_node(node: &NodeProgress, revision: u64, dataplane: Option<&NodeDatapla
     findings
 }
 
+fn describe_agent_remedy(node: &str) -> String {
+    format!("run `systemctl status fairlead-agent` on {node}; the node keeps its current rules in the meantime")
+}
+
+fn describe_host_remedy(node: &str) -> String {
+    format!("check that {node} is switched on and connected; if it is gone for good, run `fairlead delete node {node}`")
+}
+
+/// Corrects the hints for the nodes without a lease whose hosts are known to respond.
+pub fn note_responding_hosts(evaluated: &mut [NodeFindings], responding: &[String]) {
+    for entry in evaluated.iter_mut().filter(|entry| responding.contains(&entry.node)) {
+        let for_dead_host = describe_host_remedy(&entry.node);
+        for finding in entry.findings.iter_mut().filter(|finding| finding.hint == for_dead_host) {
+            finding.hint = describe_agent_remedy(&entry.node);
+        }
+    }
+}
+
 /// Checks what the agent reports without being asked, and includes the finding on `drift`.
 fn check_progress(node: &NodeProgress, revision: u64, drift: Finding) -> Vec<Finding> {
-    let mut findings = vec![Finding::ok(format!("connected to {}, mode {}", node.server, node.mode))];
+    let mut findings = Vec::new();
+    if !node.server.is_empty() {
+        findings.push(Finding::ok(format!("connected to {}, mode {}", node.server, node.mode)));
+    }
     if node.mode == "dry-run" {
         findings.push(Finding::note("mode dry-run: rules are computed but not installed in the kernel"));
     }
@@ -224,7 +245,7 @@ fn kernel_error_hint(error: &str) -> &'static str {
         "protocol not available",
         "no chain/target/match",
     ]) {
-        "the kernel lacks a module or feature; load it with modprobe, or choose another --mode"
+        "the kernel lacks a module or feature; load it with modprobe, or set another mode in /etc/fairlead/agent.toml"
     } else {
         "the agent retries automatically; for details, run `journalctl -u fairlead-agent` on the node"
     }

@@ -21,10 +21,7 @@ pub fn evaluate(response: &DataplaneAnswer) -> Vec<Finding> {
     }));
     findings.extend(answer.hidden_names.iter().map(|hidden| {
         let text = format!("a Service hides the host's own name {} ({})", hidden.name, hidden.addresses.join(", "));
-        Finding::warn(
-            text,
-            "use the full name, rename the Service, or run `fairlead dns install` with another --namespace",
-        )
+        Finding::warn(text, "use the full name, rename the Service, or run `fairlead dns install --namespace OTHER`")
     }));
     if answer.names_left_out > 0 {
         findings.push(Finding::note(format!(
@@ -47,7 +44,7 @@ fn forwarding(answer: &OutsideDnsAnswer) -> Vec<Finding> {
     let mut findings: Vec<Finding> = zones.iter().map(|(zone, tests)| judge_zone(zone, tests)).collect();
     if answer.needs_upstream && !answer.has_upstream {
         let text = "node-local DNS cannot forward: it has no upstream, although the host has name servers";
-        let cause = "--dns-upstream is none, /etc/fairlead/resolv.conf.before is missing, a link has lost its name \
+        let cause = "the agent's dns-upstream is none, /etc/fairlead/resolv.conf.before is missing, a link has lost its name \
                      servers, or systemd-resolved validates or encrypts in a way that Fairlead would bypass";
         findings.push(Finding::wrong(text, INSTALL_COMMAND).with_details(vec![cause.to_owned()]));
     }
@@ -57,7 +54,7 @@ fn forwarding(answer: &OutsideDnsAnswer) -> Vec<Finding> {
 fn judge_zone(zone: &str, tests: &[&UpstreamTest]) -> Finding {
     let names = if zone.is_empty() { "outside names".to_owned() } else { format!("names in {zone}") };
     let failed: Vec<&str> = tests.iter().filter(|test| !test.error.is_empty()).map(|test| &*test.upstream).collect();
-    let hint = "check the name servers from this host, or set --dns-upstream";
+    let hint = "check the name servers from this host, or set dns-upstream in /etc/fairlead/agent.toml";
     let finding = match failed.len() {
         0 => return Finding::ok(format!("node-local DNS forwards {names}")),
         count if count == tests.len() => Finding::wrong(

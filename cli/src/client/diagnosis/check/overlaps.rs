@@ -7,7 +7,8 @@ use fairlead_proto::v1::HostNetwork;
 use fairlead_server::machine::ranges::Cidrs;
 
 /// The remedy for every overlap.
-const OVERLAP_HINT: &str = "create the cluster with a --service-cidr that no host uses; it cannot be changed later";
+const OVERLAP_HINT: &str =
+    "create the cluster with `fairlead init --service-cidr` and a range that no host uses; it cannot be changed later";
 
 /// Returns one warning per overlap. `origin` says where the range came from.
 pub fn evaluate(ranges: Cidrs, origin: &str, overlaps: &Result<Vec<HostNetwork>, String>) -> Section {

@@ -1,6 +1,6 @@
 //! Compares what a node's resolvers returned for a Service's name with what the Service specifies. Pure.
 //!
-//! Invariant: a host that is not set up for cluster DNS is never a failure in itself, and neither is an unavailable
+//! Invariant: a host that was never set up for cluster DNS is never a failure in itself, and neither is an unavailable
 //! listener that the host does not use.
 
 use crate::client::diagnosis::check::topic;
@@ -155,7 +155,7 @@ impl NodeLookups<'_> {
     fn explain(&self, lookup: &NameLookup) -> (Level, String, String) {
         let failure = |cause: &str, command: &str| (Level::Wrong, cause.to_owned(), command.to_owned());
         let Some(listener) = self.listener.filter(|listener| listener.outcome() != LookupOutcome::NotConfigured) else {
-            let cause = "the host uses node-local DNS, but the agent does not serve it; set --listen-dns to auto";
+            let cause = "the host uses node-local DNS, but the agent does not serve it; remove listen-dns from /etc/fairlead/agent.toml";
             return failure(cause, AGENT_LOG_COMMAND);
         };
         if self.expected.is_met_by(listener) || listener.outcome() == LookupOutcome::NotExamined {
@@ -198,9 +198,11 @@ fn explain_alias(target: &str, outcome: LookupOutcome) -> String {
             "spec.externalName must be a DNS name; for {target}, use a Service without a selector and an EndpointSlice"
         )
     } else if outcome == LookupOutcome::NoAddress {
-        format!("{target} has no address; correct spec.externalName or the agent's --dns-upstream")
+        format!("{target} has no address; correct spec.externalName or dns-upstream in /etc/fairlead/agent.toml")
     } else {
-        format!("no name server answered for {target}; check the agent's --dns-upstream and its log")
+        format!(
+            "no name server answered for {target}; check the agent's log, and dns-upstream in /etc/fairlead/agent.toml"
+        )
     }
 }
 

@@ -50,8 +50,8 @@ fn check_member(member: &MemberStatus, member_count: usize, advised_s: u64) -> F
     }
     let text = format!("{text}: too slow for its election timeout of {}ms", member.election_timeout_ms);
     let hint = format!(
-        "restart every server with --election-timeout {advised_s}s, or use closer servers or faster disks; otherwise \
-         elections may fail or depose a healthy leader"
+        "set election-timeout = \"{advised_s}s\" in every /etc/fairlead/server.toml and restart the servers, \
+         or use closer servers or faster disks; otherwise elections may fail or depose a healthy leader"
     );
     Finding::warn(text, hint).with_topic(topic::TIMING)
 }
@@ -61,10 +61,10 @@ fn check_agreement(members: &[&MemberStatus]) -> Option<Finding> {
     let first = settings(members.first()?);
     let describe = |member: &&MemberStatus| {
         let (heartbeat, election) = settings(member);
-        format!("{}: --heartbeat-interval {heartbeat}ms --election-timeout {election}ms", member.name)
+        format!("{}: heartbeat-interval {heartbeat}ms, election-timeout {election}ms", member.name)
     };
     members.iter().any(|member| settings(member) != first).then(|| {
-        let hint = "use the same --heartbeat-interval and --election-timeout on all servers";
+        let hint = "use the same heartbeat-interval and election-timeout in every /etc/fairlead/server.toml";
         let finding = Finding::warn("the members' timing flags differ", hint);
         finding.with_details(members.iter().map(describe).collect()).with_topic(topic::TIMING)
     })
@@ -97,14 +97,14 @@ mod tests {
         let slow = warnings(&[member(300, 1, 1_000), member(1, 1_700, 1_000), member(1, 1, 1_000)]);
         assert_eq!(slow.len(), 2);
         assert_eq!(slow[0].text, "n1: round trip 300ms, fsync 1.0ms: too slow for its election timeout of 1000ms");
-        assert!(slow.iter().all(|finding| finding.hint.contains("--election-timeout 7s")), "{slow:?}");
+        assert!(slow.iter().all(|finding| finding.hint.contains("election-timeout = \"7s\"")), "{slow:?}");
         assert_eq!(warnings(&[member(300, 1, 7_000), member(1, 1_700, 7_000)]), []);
     }
 
     #[test]
     fn reports_differing_flags() {
         let [differing] = &warnings(&[member(1, 1, 1_000), member(1, 1, 2_000)])[..] else { panic!() };
-        assert_eq!(differing.details[1], "n1: --heartbeat-interval 100ms --election-timeout 2000ms");
+        assert_eq!(differing.details[1], "n1: heartbeat-interval 100ms, election-timeout 2000ms");
     }
 
     #[test]

@@ -1,23 +1,23 @@
 //! `expose port` and `expose unit`: registers a port of this host as a pod, and puts a Service in front of it.
 //!
-//! The pod is declared in a workload file, so it survives a reboot. The same name on several hosts gives one Service.
+//! Each port has a pod of its own, which is declared in a workload file and so survives a reboot. The same name on
+//! several hosts gives one Service.
 
-use super::ExposeArgs;
+use super::local_service::ServiceWriter;
+use super::{ExposeArgs, remove};
 use crate::client::kinds::SERVICES;
 use crate::client::output::{DisplayObject, Format, to_yaml_string};
 use crate::client::setup::hosts_client::{OwnIdentity, known_servers};
 use crate::client::setup::installed::Installed;
 use crate::client::setup::layout::EXPOSED_HEADER;
 use crate::client::setup::{Steps, firewall_advice, request_error, require_root};
-use crate::client::verbs::manifests::{ManifestWriter, WriteMode};
-use crate::client::verbs::{DryRun, print_result, print_warnings};
-use crate::client::{Session, failure::Failure};
+use crate::client::verbs::{DryRun, print_result};
 use crate::options::{GlobalOptions, read_small_file};
 use crate::system::{files, systemd};
 use anyhow::Context as _;
 use fairlead_agent::workload::exposure;
 use fairlead_proto::model::{DEFAULT_NAMESPACE, exposed};
-use fairlead_proto::v1::{ExposeRequest, ExposeResponse, Object, object};
+use fairlead_proto::v1::{ExposeRequest, ExposeResponse, Object, ServicePort, ServiceSpec, object};
 use fairlead_proto::{half_open, manifest};
 use serde_json::{Value, json};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -26,8 +26,8 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 
 /// How long a port that accepts connections has to become an endpoint on all nodes.
-const READY_TIMEOUT: Duration = Duration::from_secs(20);
-const POLL_INTERVAL: Duration = Duration::from_millis(100);
+pub(super) const READY_TIMEOUT: Duration = Duration::from_secs(20);
+pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often the port is tried, with growing pauses of 2.8 s in total.
 const LISTEN_ATTEMPTS: u32 = 8;
@@ -62,12 +62,13 @@ impl<'a> Source<'a> {
 
 /// A local port and its Service.
 #[derive(Debug, PartialEq, Eq)]
-struct Exposure {
-    namespace: String,
-    name: String,
+pub(super) struct Exposure {
+    pub namespace: String,
+    pub name: String,
     unit: Option<String>,
-    local_port: u16,
-    protocol: String,
+    /// 0 if all ports of a unit are removed.
+    pub local_port: u16,
+    pub protocol: String,
 }
 
 impl Exposure {
@@ -88,6 +89,7 @@ impl Exposure {
             (Source::Port(port), None) => (None, number(port)?),
             (Source::Unit(""), _) => anyhow::bail!("name the unit, as in `fairlead expose unit nginx --port 80`"),
             (Source::Unit(unit), Some(port)) => (Some(*unit), number(port)?),
+            (Source::Unit(unit), None) if args.remove => (Some(*unit), 0),
             (Source::Unit(unit), None) => (Some(*unit), args.port.context("name the unit's port with --port")?),
         };
         let name = args.name.as_deref().or(unit.map(|unit| unit.trim_end_matches(".service")));
@@ -101,19 +103,39 @@ impl Exposure {
         Ok(Self { namespace: namespace.into(), name: name.into(), unit: unit.map(Into::into), local_port, protocol })
     }
 
-    fn workload_file(&self) -> anyhow::Result<String> {
+    fn workload_file(&self, port_name: &str) -> anyhow::Result<String> {
         let unit = self.unit.as_deref();
-        let workload = exposure::document(&self.namespace, &self.name, self.local_port, &self.protocol, unit);
+        let workload =
+            exposure::document(&self.namespace, &self.name, port_name, self.local_port, &self.protocol, unit);
         let note = if self.protocol == "TCP" { PROBE_NOTE } else { "" };
         let text = format!("{EXPOSED_HEADER}{note}{}", to_yaml_string(&workload).map_err(request_error)?);
         fairlead_agent::workload::spec::parse_file(&text).map_err(anyhow::Error::msg)?;
         Ok(text)
     }
 
+    /// Returns the file for the pods' port of this name.
+    pub fn path(&self, directory: &Path, port_name: &str) -> PathBuf {
+        let infix = if port_name == exposed::PORT_NAME { String::new() } else { format!(".{port_name}") };
+        directory.join(format!("{}.{}{infix}{}", self.name, self.namespace, exposure::FILE_SUFFIX))
+    }
+
+    /// Returns the Service's port for a command that names none. `exposed_here` returns the local port that this host
+    /// has behind a port of the Service.
+    fn default_port(&self, spec: &ServiceSpec, exposed_here: impl Fn(&ServicePort) -> Option<u16>) -> i32 {
+        let ports: Vec<&ServicePort> = spec.ports.iter().filter(|port| port.protocol == self.protocol).collect();
+        let repeated = ports.iter().find(|port| exposed_here(port) == Some(self.local_port));
+        match (repeated, ports.as_slice()) {
+            (Some(port), _) => port.port,
+            // The hosts behind one Service may use different ports.
+            (None, [only]) if exposed_here(only).is_none() => only.port,
+            _ => self.local_port.into(),
+        }
+    }
+
     /// Returns the request that looks the Service up, or creates it if `port` is not 0.
-    fn request(&self, port: u16) -> ExposeRequest {
+    pub fn request(&self, port: i32) -> ExposeRequest {
         let (namespace, name, protocol) = (self.namespace.clone(), self.name.clone(), self.protocol.clone());
-        ExposeRequest { namespace, name, protocol, port: port.into(), ..ExposeRequest::default() }
+        ExposeRequest { namespace, name, protocol, port: port.unsigned_abs(), ..ExposeRequest::default() }
     }
 
     fn manifest(&self, response: ExposeResponse) -> Option<Value> {
@@ -123,52 +145,93 @@ impl Exposure {
     }
 }
 
+/// Returns the spec of the Service in a response.
+pub(super) fn spec_of(response: &ExposeResponse) -> Option<&ServiceSpec> {
+    response.service.as_ref()?.spec.as_ref()
+}
+
+/// Returns the local port in a file that `expose` has written.
+pub(super) fn read_local_port(path: &Path) -> Option<u16> {
+    let text = read_small_file(path).ok().filter(|text| text.starts_with(EXPOSED_HEADER))?;
+    let workload = manifest::documents(&text).ok()?.into_iter().next()?;
+    workload["ports"][0]["port"].as_u64()?.try_into().ok()
+}
+
 /// Runs `expose` for a local port or unit.
 pub async fn run(global: &GlobalOptions, args: &ExposeArgs, source: &Source<'_>) -> anyhow::Result<()> {
     let session = global.session();
     let namespace = session.as_ref().map(|session| &session.namespace).ok().or(global.namespace.as_ref());
     let exposure = Exposure::new(source, args, namespace.map_or(DEFAULT_NAMESPACE, String::as_str))?;
-    let (text, format) =
-        (exposure.workload_file()?, Format::parse(args.write.output.as_deref()).map_err(request_error)?);
+    let format = Format::parse(args.write.output.as_deref()).map_err(request_error)?;
+    if !args.remove {
+        exposure.workload_file(exposed::PORT_NAME)?;
+    }
     require_root()?;
     let installed = Installed::read()?;
     let node = OwnIdentity::node(&installed, &known_servers(&installed))?;
     let node = node.context("this host is not a node; run `fairlead init` or `fairlead join` first")?;
+    let session = if global.config.is_some() { Some(session.map_err(request_error)?) } else { session.ok() };
+    let writer = ServiceWriter { session, node: &node, exposure: &exposure, args };
+    let directory = installed.agent.workloads_dir();
+    if args.remove {
+        return remove::run(&writer, &directory).await;
+    }
     let cluster = node.describe().await?;
     let address = cluster.node_addresses.iter().find_map(|address| address.parse().ok());
     let address = address.context("this host's agent has not registered; see `systemctl status fairlead-agent`")?;
-    let path = workload_path(&installed, &exposure)?;
     let is_serving = check_source(&exposure, address).await?;
-    let existing = exposure.manifest(node.expose(exposure.request(0)).await?);
-    existing.as_ref().map(|service| require_match(service, &exposure, args)).transpose()?;
+
+    let before = node.expose(exposure.request(0)).await?;
+    let (port, port_name) = choose_port(&exposure, args.port, spec_of(&before), &directory);
+    let path = exposure.path(&directory, &port_name);
+    let earlier_port = read_local_port(&path);
+    let is_free = !files::is_present(&path) || earlier_port.is_some();
+    anyhow::ensure!(is_free, "{} exists already; choose another --name", path.display());
+    let text = exposure.workload_file(&port_name)?;
+    let existing = exposure.manifest(before.clone());
+    let has_port = spec_of(&before).is_some_and(|spec| exposed::find_port(spec, port, &exposure.protocol).is_some());
+    let needs_change = existing.as_ref().is_some_and(|service| !has_port || writer.differs_from_flags(service));
     if args.write.dry_run != DryRun::None {
         let steps = Steps { dry_run: true };
         existing.is_none().then(|| steps.begin(&format!("Creating service/{}", exposure.name)));
+        needs_change.then(|| steps.begin(&format!("Changing service/{}", exposure.name)));
         steps.begin(&format!("Writing {}", path.display()));
         return Ok(());
     }
-    if existing.is_none() {
-        create_service(session, global, &node, &exposure, args).await?;
+    match &existing {
+        None => writer.create(port).await?,
+        Some(service) if needs_change => writer.extend(service, port).await?,
+        Some(_) => {}
     }
     files::replace(&path, text.as_bytes()).with_context(|| format!("failed to write {}", path.display()))?;
-    let service =
-        exposure.manifest(wait_until_ready(&node, &exposure, is_serving).await?).context("the Service was deleted")?;
-    let action = if existing.is_some() { "exposed on this host too" } else { "exposed" };
-    let summary = describe_access(&service, &cluster.cluster_domain, address);
-    print_result(DisplayObject { resource: &SERVICES, value: service }, action, &format).map_err(request_error)?;
+    let service = exposure.manifest(wait_until_ready(&node, &exposure, port, is_serving).await?);
+    let service = service.context("the Service was deleted")?;
+    let action = match (&existing, earlier_port) {
+        (None, _) => "exposed".to_owned(),
+        _ if !has_port => format!("exposed on port {port} too"),
+        (_, Some(earlier)) if earlier != exposure.local_port => {
+            format!("exposed with this host's port {} instead of {earlier}", exposure.local_port)
+        }
+        _ => "exposed on this host too".to_owned(),
+    };
+    let summary = describe_access(&service, port, &cluster.cluster_domain, address);
+    print_result(DisplayObject { resource: &SERVICES, value: service }, &action, &format).map_err(request_error)?;
     if args.write.output.is_none() {
         summary.iter().for_each(|line| println!("  {line}"));
-        println!("To take this host out of it, delete {}.", path.display());
+        println!("To undo this, repeat the command with --remove.");
     }
     Ok(())
 }
 
-fn workload_path(installed: &Installed, exposure: &Exposure) -> anyhow::Result<PathBuf> {
-    let file_name = format!("{}.{}{}", exposure.name, exposure.namespace, exposure::FILE_SUFFIX);
-    let path = installed.agent.workloads_dir().join(file_name);
-    let is_ours = || path.is_file() && read_small_file(&path).is_ok_and(|text| text.starts_with(EXPOSED_HEADER));
-    anyhow::ensure!(!files::is_present(&path) || is_ours(), "{} exists already; choose another --name", path.display());
-    Ok(path)
+/// Returns the Service's port, and the name of the pods' port behind it.
+fn choose_port(exposure: &Exposure, flag: Option<u16>, spec: Option<&ServiceSpec>, directory: &Path) -> (i32, String) {
+    let Some(spec) = spec else { return (flag.unwrap_or(exposure.local_port).into(), exposed::PORT_NAME.to_owned()) };
+    let exposed_here = |port: &ServicePort| read_local_port(&exposure.path(directory, exposed::pod_port_name(port)));
+    let port = flag.map_or_else(|| exposure.default_port(spec, exposed_here), i32::from);
+    match exposed::find_port(spec, port, &exposure.protocol) {
+        Some(existing) => (port, exposed::pod_port_name(existing).to_owned()),
+        None => (port, exposed::added_port_name(port, &exposure.protocol)),
+    }
 }
 
 /// Fails if the port or unit can never be an endpoint, and returns whether it can be one now.
@@ -223,69 +286,26 @@ async fn listens_soon(ip: IpAddr, port: u16) -> bool {
     false
 }
 
-/// Fails if the flags ask for another Service than the one that exists.
-fn require_match(service: &Value, exposure: &Exposure, args: &ExposeArgs) -> anyhow::Result<()> {
-    let mut wanted = json!({});
-    args.set_spec_fields(&mut wanted);
-    let wanted =
-        wanted.as_object().into_iter().flatten().map(|(field, value)| (format!("/spec/{field}"), value.clone()));
-    let port = args.port.map(|port| ("/spec/ports/0/port".to_owned(), port.into()));
-    for (field, value) in
-        wanted.chain(port).chain([("/spec/ports/0/protocol".to_owned(), exposure.protocol.as_str().into())])
-    {
-        let (found, name) = (service.pointer(&field).unwrap_or(&Value::Null), &exposure.name);
-        anyhow::ensure!(
-            *found == value,
-            "service {name} exists, and its {} is {found}, not {value}; change it with `fairlead edit service {name}`, or \
-             choose another --name",
-            field.rsplit('/').next().unwrap_or_default()
-        );
-    }
-    Ok(())
+/// Returns whether the node is a ready endpoint of the Service's `port`, with the exposure's local port.
+fn is_ready(response: &ExposeResponse, exposure: &Exposure, port: i32) -> bool {
+    let Some(port) = spec_of(response).and_then(|spec| exposed::find_port(spec, port, &exposure.protocol)) else {
+        return false;
+    };
+    // Servers up to 0.3.0 list no ports.
+    let is_unlisted = response.ready && response.ready_ports.is_empty();
+    let local_port = i32::from(exposure.local_port);
+    is_unlisted || response.ready_ports.iter().any(|ready| ready.name == port.name && ready.port == local_port)
 }
 
-/// Creates the Service as the user if there is one, and otherwise as the node, which may create only plain ones.
-async fn create_service(
-    session: Result<Session, Failure>,
-    global: &GlobalOptions,
+async fn wait_until_ready(
     node: &OwnIdentity,
     exposure: &Exposure,
-    args: &ExposeArgs,
-) -> anyhow::Result<()> {
-    let port = args.port.unwrap_or(exposure.local_port);
-    let plain = exposed::service(&exposure.namespace, &exposure.name, port.into(), &exposure.protocol);
-    let mut service = plain.clone();
-    args.set_spec_fields(&mut service["spec"]);
-    service["spec"]
-        .as_object_mut()
-        .into_iter()
-        .for_each(|spec| spec.retain(|field, value| field != "type" || value != "ClusterIP"));
-    if let Some(labels) = &args.labels {
-        service["metadata"]["labels"] = super::parse_pairs(labels).map_err(request_error)?.into();
-    }
-    let session = match session {
-        Ok(session) => session,
-        Err(failure) if global.config.is_some() => return Err(request_error(failure)),
-        Err(_) if service == plain => return node.expose(exposure.request(port)).await.map(drop),
-        Err(_) => anyhow::bail!(
-            "a node may create only a plain ClusterIP Service; pass a user's --config, or leave out the flags and change \
-             the Service on a server afterwards"
-        ),
-    };
-    let writer = ManifestWriter { session: &session, mode: WriteMode::Create, args: &args.write, subresource: None };
-    match writer.send(&service).await {
-        Ok(response) => print_warnings(&response.warnings),
-        // Another host was faster.
-        Err(Failure::Server(problem)) if problem.reason == "AlreadyExists" => {}
-        Err(failure) => return Err(request_error(failure)),
-    }
-    Ok(())
-}
-
-async fn wait_until_ready(node: &OwnIdentity, exposure: &Exposure, is_serving: bool) -> anyhow::Result<ExposeResponse> {
+    port: i32,
+    is_serving: bool,
+) -> anyhow::Result<ExposeResponse> {
     let deadline = Instant::now() + READY_TIMEOUT;
     let mut response = node.expose(exposure.request(0)).await?;
-    while is_serving && !response.ready {
+    while is_serving && !is_ready(&response, exposure, port) {
         let name = &exposure.name;
         if let Some(unit) = &exposure.unit {
             let is_active = systemd::Unit::read(unit)?.is_active();
@@ -293,7 +313,7 @@ async fn wait_until_ready(node: &OwnIdentity, exposure: &Exposure, is_serving: b
         }
         anyhow::ensure!(
             Instant::now() < deadline,
-            "service {name} exists, but this host has not become an endpoint; see `fairlead why service/{name}` on a server"
+            "service {name} exists, but this host has not become an endpoint; see `fairlead why service/{name}`"
         );
         sleep(POLL_INTERVAL).await;
         response = node.expose(exposure.request(0)).await?;
@@ -305,20 +325,21 @@ async fn wait_until_ready(node: &OwnIdentity, exposure: &Exposure, is_serving: b
     Ok(response)
 }
 
-/// Returns the ways to reach a Service, one per line.
-fn describe_access(service: &Value, domain: &str, node_address: IpAddr) -> Vec<String> {
+/// Returns the ways to reach a port of a Service, one per line.
+fn describe_access(service: &Value, port: i32, domain: &str, node_address: IpAddr) -> Vec<String> {
     use crate::client::output::{array_at, i64_at, str_at};
     let (name, namespace) = (str_at(service, "/metadata/name"), str_at(service, "/metadata/namespace"));
     let at =
         |host: &str, port: i64| if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") };
-    let port = i64_at(service, "/spec/ports/0/port");
+    let port = i64::from(port);
+    let entry = array_at(service, "/spec/ports").iter().find(|entry| i64_at(entry, "/port") == port);
     let short = if namespace == DEFAULT_NAMESPACE { name.to_owned() } else { format!("{name}.{namespace}") };
     let mut lines = vec![format!("From any node, by name:     {short}:{port} ({name}.{namespace}.svc.{domain})")];
     let cluster_ip = Some(str_at(service, "/spec/clusterIP")).filter(|ip| ip.parse::<IpAddr>().is_ok());
     lines.extend(cluster_ip.map(|ip| format!("From any node, by address:  {}", at(ip, port))));
     let ingress = array_at(service, "/status/loadBalancer/ingress");
     lines.extend(ingress.iter().map(|entry| format!("From other hosts:           {}", at(str_at(entry, "/ip"), port))));
-    match i64_at(service, "/spec/ports/0/nodePort") {
+    match entry.map_or(0, |entry| i64_at(entry, "/nodePort")) {
         0 => {}
         node_port => lines.push(format!(
             "From other hosts:           {}, or that port of any node",
@@ -347,7 +368,7 @@ mod tests {
     fn parse(line: &str) -> Option<Result<NameUnitAndPort, String>> {
         let args = Command::parse_from(["expose"].into_iter().chain(line.split(' '))).args;
         let exposure = Exposure::new(&Source::parse(&args.target)?, &args, "default");
-        let checked = exposure.and_then(|exposure| exposure.workload_file().map(|_| exposure));
+        let checked = exposure.and_then(|exposure| exposure.workload_file(exposed::PORT_NAME).map(|_| exposure));
         Some(
             checked
                 .map(|exposure| (exposure.name, exposure.unit, exposure.local_port))
@@ -366,6 +387,17 @@ mod tests {
         for line in ["pod web", "service/web.service", "pod 8080", "po"] {
             assert_eq!(parse(line), None, "{line}");
         }
+    }
+
+    #[test]
+    fn second_local_port_is_added_and_a_second_host_joins_the_only_one() {
+        let port = |local_port, here: Option<u16>| {
+            let (namespace, name, protocol) = ("default".into(), "web".into(), "TCP".into());
+            let mut spec = ServiceSpec::default();
+            exposed::add_port(&mut spec, 80, "TCP");
+            Exposure { namespace, name, unit: None, local_port, protocol }.default_port(&spec, |_| here)
+        };
+        assert_eq!([port(8000, None), port(8000, Some(8000)), port(8443, Some(8000))], [80, 80, 8443]);
     }
 
     #[test]

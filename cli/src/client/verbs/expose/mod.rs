@@ -1,6 +1,8 @@
 //! The `expose` command: creates a Service from a pod's labels or another object's selector.
 
 mod local;
+mod local_service;
+mod remove;
 
 use super::manifests::{ManifestWriter, WriteArgs, WriteMode};
 use crate::client::failure::Failure;
@@ -59,6 +61,10 @@ pub struct ExposeArgs {
     /// Session affinity: None or ClientIP [default: None]
     #[arg(long)]
     session_affinity: Option<String>,
+    /// Take this host's port or unit out of the Service again, or only its --port. A port that no other host exposes is
+    /// removed from the Service, and the Service with its last port
+    #[arg(long)]
+    remove: bool,
     #[command(flatten)]
     write: WriteArgs,
 }
@@ -89,6 +95,9 @@ impl ExposeArgs {
 pub async fn run(global: &GlobalOptions, args: &ExposeArgs) -> Result<(), Failure> {
     if let Some(source) = local::Source::parse(&args.target) {
         return local::run(global, args, &source).await.map_err(crate::client::setup::command_failure);
+    }
+    if args.remove {
+        return Err(Failure::local("--remove is only for a port or unit of this host; use `fairlead delete service`"));
     }
     let targets = Targets::parse(&args.target)?;
     if args.files.filename.is_empty() && targets.is_empty() {

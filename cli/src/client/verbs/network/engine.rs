@@ -16,13 +16,14 @@ use tokio::time::{Instant, sleep};
 
 /// How long the agent has to learn its range, if the network was enabled a moment ago.
 const RANGE_TIMEOUT: Duration = Duration::from_secs(10);
-const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 const DOCKER_MTU: &str = "com.docker.network.driver.mtu";
-const FIREWALLD_POLICY: &str = "fairlead-pods";
+pub(super) const FIREWALLD_POLICY: &str = "fairlead-pods";
+pub(super) const FIREWALLD_TUNNEL_POLICY: &str = "fairlead-tunnel";
 
 /// A container engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Engine {
+pub(super) enum Engine {
     Docker,
     Podman,
 }
@@ -45,7 +46,7 @@ pub struct CreateArgs {
 }
 
 impl Engine {
-    fn program(self) -> &'static str {
+    pub fn program(self) -> &'static str {
         if self == Self::Docker { "docker" } else { "podman" }
     }
 
@@ -54,12 +55,12 @@ impl Engine {
     }
 
     /// podman can be installed under Docker's name.
-    fn is_installed(self) -> bool {
+    pub fn is_installed(self) -> bool {
         self.query(&["--version"]).is_ok_and(|version| version.to_lowercase().starts_with(self.program()))
     }
 
     /// Returns the ranges and the MTU of the engine's network, if it has one.
-    fn inspect(self) -> anyhow::Result<Option<(BTreeSet<IpNet>, Option<u32>)>> {
+    pub fn inspect(self) -> anyhow::Result<Option<(BTreeSet<IpNet>, Option<u32>)>> {
         let failed = |error| anyhow::anyhow!("{} does not list its networks: {error}", self.program());
         if !self
             .query(&["network", "ls", "--format", "{{.Name}}"])
@@ -77,6 +78,13 @@ impl Engine {
         };
         let subnets = subnets.as_array().into_iter().flatten().filter_map(|entry| entry[key].as_str()?.parse().ok());
         Ok(Some((subnets.collect(), mtu.as_str().and_then(|mtu| mtu.parse().ok()))))
+    }
+
+    /// Returns the names of the containers in the network, including stopped ones.
+    pub fn containers(self) -> anyhow::Result<Vec<String>> {
+        let filter = format!("network={ENGINE_NETWORK}");
+        let names = self.query(&["ps", "--all", "--format", "{{.Names}}", "--filter", &filter]);
+        Ok(names.map_err(anyhow::Error::msg)?.split_whitespace().map(str::to_owned).collect())
     }
 
     fn create_command(self, settings: &EngineSettings) -> Vec<String> {
@@ -150,9 +158,7 @@ pub(super) async fn create(args: &CreateArgs) -> anyhow::Result<()> {
     let is_unchanged = existing.as_ref().is_some_and(fits);
     if existing.is_some() && !is_unchanged {
         // Docker would remove the network under stopped containers, which then could not start.
-        let users =
-            engine.query(&["ps", "--all", "--format", "{{.Names}}", "--filter", &format!("network={ENGINE_NETWORK}")]);
-        let users = users.map_err(anyhow::Error::msg)?.split_whitespace().collect::<Vec<_>>().join(", ");
+        let users = engine.containers()?.join(", ");
         anyhow::ensure!(
             users.is_empty(),
             "the network {ENGINE_NETWORK} has another range or MTU; remove its containers first: {users}"
@@ -216,9 +222,8 @@ fn open_firewalld(
         .iter()
         .map(|cidr| format!("--add-rich-rule=rule family={} destination address={cidr} accept", family(cidr)));
     let to_tunnel = [format!("--add-port={VXLAN_PORT}-{WIREGUARD_PORT}/udp")];
-    let tunnel_policy = "fairlead-tunnel";
     for (name, egress, rules) in
-        [(FIREWALLD_POLICY, "ANY", to_pods.collect()), (tunnel_policy, "HOST", to_tunnel.to_vec())]
+        [(FIREWALLD_POLICY, "ANY", to_pods.collect()), (FIREWALLD_TUNNEL_POLICY, "HOST", to_tunnel.to_vec())]
     {
         let options =
             |options: Vec<String>| [vec!["--permanent".to_owned(), format!("--policy={name}")], options].concat();

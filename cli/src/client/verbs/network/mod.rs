@@ -1,6 +1,7 @@
 //! The `network` command, which turns the pod network on and off and shows its state.
 
 mod engine;
+pub mod removal;
 
 use crate::client::connect::{InterceptedChannel, ServerPool};
 use crate::client::diagnosis::findings::TextOrJson;
@@ -35,6 +36,8 @@ pub enum NetworkVerb {
     },
     /// Create this host's Docker or podman network `fairlead`, with the node's range and MTU
     Create(engine::CreateArgs),
+    /// Undo `network create` on this host: disconnect the containers from the network `fairlead`, and remove it
+    Delete(removal::DeleteArgs),
     /// Free the range of a deleted node, whose host must no longer run containers in it
     Release {
         /// Name of the node
@@ -74,6 +77,7 @@ pub struct EnableArgs {
 pub async fn run(global: &GlobalOptions, verb: NetworkVerb) -> Result<(), Failure> {
     let servers = || global.session().map(|session| session.servers);
     match verb {
+        NetworkVerb::Delete(args) => removal::run(&args).map_err(crate::client::setup::command_failure),
         NetworkVerb::Create(args) => engine::create(&args).await.map_err(crate::client::setup::command_failure),
         NetworkVerb::Enable(args) => {
             let before = status(&servers()?).await?.settings;

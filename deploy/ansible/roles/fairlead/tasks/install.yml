@@ -39,8 +39,24 @@
         - {src: fairlead-agent.service, dest: /usr/lib/systemd/system/fairlead-agent.service}
         - {src: fairlead-dns-standby.service, dest: /usr/lib/systemd/system/fairlead-dns-standby.service}
         - {src: fairlead-drain.service, dest: /usr/lib/systemd/system/fairlead-drain.service}
+        - {src: fairlead-wait.service, dest: /usr/lib/systemd/system/fairlead-wait.service}
+        - {src: fairlead-dns-refresh.service, dest: /usr/lib/systemd/system/fairlead-dns-refresh.service}
+        - {src: fairlead-dns-refresh.path, dest: /usr/lib/systemd/system/fairlead-dns-refresh.path}
       loop_control:
         label: "{{ item.dest }}"
+
+    - name: Find the files with which `fairlead init` or `join` would override these
+      ansible.builtin.find:
+        paths: [/etc/systemd/system, /etc/sysusers.d, /etc/tmpfiles.d]
+        patterns: fairlead*
+        contains: "# Written by fairlead init or join"
+      register: fairlead_overrides
+
+    - name: Remove them
+      ansible.builtin.file:
+        path: "{{ item }}"
+        state: absent
+      loop: "{{ fairlead_overrides.files | map(attribute='path') }}"
 
     - name: Create the system users
       ansible.builtin.command:

@@ -96,6 +96,9 @@
     - /usr/lib/systemd/system/fairlead-agent.service
     - /usr/lib/systemd/system/fairlead-dns-standby.service
     - /usr/lib/systemd/system/fairlead-drain.service
+    - /usr/lib/systemd/system/fairlead-wait.service
+    - /usr/lib/systemd/system/fairlead-dns-refresh.service
+    - /usr/lib/systemd/system/fairlead-dns-refresh.path
     - /etc/systemd/system/fairlead-firewall.service
     - /run/systemd/system/fairlead-server.service.d
     - /run/systemd/system/fairlead-agent.service.d

@@ -37,7 +37,7 @@ pub(super) fn check_disk(disk: &DiskFacts) -> Vec<Finding> {
     let space = format!("{directory} has {} free of {}", mib(*available), mib(*total));
     findings.push(if *available < MIN_FREE_BYTES {
         let hint =
-            "a server rejects writes below --min-free-mib (default 256); free some space or choose another --data-dir";
+            "a server rejects writes below min-free-mib (default 256); free some space, or mount a larger disk there";
         Finding::wrong(space, hint).with_topic(topic::DISK)
     } else if *available < RECOMMENDED_FREE_BYTES {
         Finding::warn(space, "keep at least 2 GiB free for the log, snapshots and backups").with_topic(topic::DISK)
@@ -46,7 +46,7 @@ pub(super) fn check_disk(disk: &DiskFacts) -> Vec<Finding> {
     });
     match *filesystem {
         "tmpfs" => {
-            let hint = "a member's votes and log must survive a power failure; choose a --data-dir on a disk";
+            let hint = "a member's votes and log must survive a power failure; mount a disk there";
             findings.push(Finding::wrong("the data directory is in memory (tmpfs)", hint).with_topic(topic::DISK));
         }
         "nfs" => {

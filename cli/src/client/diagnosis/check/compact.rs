@@ -1,0 +1,72 @@
+//! Renders the report of `check` for a terminal: the problems first, and then one line for each area without any. Pure.
+
+use super::{Section, summarize};
+use crate::client::diagnosis::check::resolution::format_addresses;
+use crate::client::diagnosis::findings::{Finding, Level};
+
+/// How the name of a node's section begins.
+const NODE_PREFIX: &str = "node ";
+
+pub fn render(sections: &[Section]) -> String {
+    let has = |section: &Section, level| section.findings.iter().any(|finding| finding.level == level);
+    let (mut troubled, healthy): (Vec<&Section>, Vec<&Section>) =
+        sections.iter().partition(|section| has(section, Level::Wrong) || has(section, Level::Warn));
+    troubled.sort_by_key(|section| !has(section, Level::Wrong));
+
+    let mut text = String::new();
+    for section in troubled {
+        text += &format!("{}\n", section.name);
+        for level in [Level::Wrong, Level::Warn] {
+            text.extend(section.findings.iter().filter(|it| it.level == level).map(|finding| finding.render(true)));
+        }
+        text.push('\n');
+    }
+    let mut nodes = Vec::new();
+    for section in healthy {
+        match section.name.strip_prefix(NODE_PREFIX) {
+            Some(node) => nodes.push(node),
+            None => text += &describe_healthy(section).render(false),
+        }
+    }
+    if !nodes.is_empty() {
+        let noun = if nodes.len() == 1 { "node" } else { "nodes" };
+        text += &Finding::ok(format!("{noun} {}", format_addresses(nodes.iter()))).render(false);
+    }
+    text + &summarize(sections).replace('\n', " To see every check, pass --all.\n")
+}
+
+/// An area in which no check has passed is not called healthy.
+fn describe_healthy(section: &Section) -> Finding {
+    match section.findings.first() {
+        Some(first) if section.findings.iter().all(|finding| finding.level == Level::Note) => {
+            // The rest may introduce details, which are left out here.
+            let summary =
+                if first.details.is_empty() { &first.text } else { first.text.split(", ").next().unwrap_or_default() };
+            Finding::note(format!("{}: {summary}", section.name))
+        }
+        _ => Finding::ok(section.name.clone()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn problems_come_first_and_each_healthy_area_takes_a_line() {
+        let healthy = |name: &str| Section::new(name, vec![Finding::ok("a"), Finding::note("b")]);
+        let sections = [
+            healthy("servers"),
+            Section::new("tokens", vec![Finding::ok("c"), Finding::warn("old", "delete it")]),
+            Section::new("traffic", vec![Finding::note("not tested")]),
+            healthy("node n1"),
+            Section::new("node n2", vec![Finding::warn("slow", ""), Finding::wrong("down", "start it")]),
+            healthy("node n3"),
+        ];
+        let expected = "node n2\n  [wrong] down\n          hint: start it\n  [warn]  slow\n\n\
+                        tokens\n  [warn]  old\n          hint: delete it\n\n\
+                        \x20 [ok]    servers\n  [note]  traffic: not tested\n  [ok]    nodes n1, n3\n\
+                        Something is wrong. To see every check, pass --all.\n";
+        assert_eq!(render(&sections), expected);
+    }
+}

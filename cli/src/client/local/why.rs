@@ -1,0 +1,61 @@
+//! Diagnoses a Service as one node sees it.
+
+use super::check::{Examination, examine, say_where};
+use super::{LocalNode, objects};
+use crate::client::diagnosis::findings::{Finding, Level};
+use crate::client::diagnosis::why::{Diagnosis, ServiceFacts};
+use fairlead_proto::v1::{Endpoint, ServiceItem};
+use fairlead_proto::view::NamespacedName;
+use std::sync::Arc;
+
+/// Completes `facts`, which have the Service's name, and returns the diagnosis.
+pub async fn diagnose(local: &LocalNode, facts: &mut ServiceFacts) -> Diagnosis {
+    let on_server = format!("on a server: fairlead why {}", facts.path());
+    let mut findings = vec![Finding::note(format!("this is the view of node {} alone", local.name))];
+    match local.saved.view.services.get(&NamespacedName::new(&facts.namespace, &facts.name)) {
+        None => findings.push(Finding::wrong(
+            "this node has no rules for such a Service: it does not exist, or is headless or an ExternalName",
+            "fairlead get services -A",
+        )),
+        Some(view) => {
+            let item = view.item();
+            facts.service = Some(objects::service(&item));
+            findings.extend(check_endpoints(
+                &item,
+                &view.endpoints.values().collect::<Vec<_>>(),
+                &local.name,
+                &on_server,
+            ));
+            match examine(local, Some(&item), Some(facts.path())).await {
+                Err(finding) => findings.push(*finding),
+                Ok(Examination { node, findings: of_node, tests }) => {
+                    findings.extend(of_node);
+                    findings.extend(tests.evaluate_service(&objects::cluster_ip_service(&item), &[node]));
+                    facts.paths = Some(Arc::new(tests));
+                }
+            }
+        }
+    }
+    findings.iter_mut().for_each(say_where);
+    let first_failure = findings.iter().find(|finding| finding.level == Level::Wrong && !finding.hint.is_empty());
+    let next_command = first_failure.map_or(on_server, |finding| finding.hint.clone());
+    Diagnosis { findings, next_command }
+}
+
+/// Checks that each port has a ready endpoint that this node may use.
+fn check_endpoints(item: &ServiceItem, endpoints: &[Endpoint], node: &str, hint: &str) -> Vec<Finding> {
+    let place = if item.internal_local { " on this node, as internalTrafficPolicy Local requires" } else { "" };
+    let check_port = |port: &fairlead_proto::v1::ServicePort| {
+        let serving = endpoints.iter().filter(|endpoint| endpoint.ports.iter().any(|own| own.name == port.name));
+        let usable = serving.filter(|endpoint| !item.internal_local || endpoint.node_name == node);
+        match (usable.clone().filter(|endpoint| endpoint.ready).count(), usable.count()) {
+            (0, total) => {
+                Finding::wrong(format!("port {} has {total} endpoint(s){place}, and none is ready", port.port), hint)
+            }
+            (ready, total) => {
+                Finding::ok(format!("port {} has {ready} of {total} endpoint(s) ready{place}", port.port))
+            }
+        }
+    };
+    item.ports.iter().map(check_port).collect()
+}

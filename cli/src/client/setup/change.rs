@@ -1,0 +1,234 @@
+//! A repeated `init` or `join`: derives a new plan from the recorded one and the flags, and carries it out.
+//!
+//! Invariant: the node, its exposures and its rules stay. A flag that is not given keeps the earlier choice.
+
+use super::addresses::{self, HostAddress};
+use super::hosts_client::{OwnIdentity, known_servers};
+use super::install::{Installation, has_joined};
+use super::installed::Installed;
+use super::join::{self, NEW_TOKEN_ADVICE, OTHER_CLUSTER};
+use super::layout::SERVER;
+use super::plan::{AddressChoice, Plan, ServerPlan};
+use super::preflight::{self, Purpose};
+use super::record::Record;
+use super::{HostArgs, firewall, membership, program};
+use crate::options::GlobalOptions;
+use crate::options::join_token::AddressedToken;
+use crate::system::systemd::Unit;
+use anyhow::Context as _;
+use fairlead_agent::sync::merge_servers;
+use fairlead_proto::token::hex;
+use fairlead_proto::v1::ClusterDescription;
+
+/// What the repeated command asks for.
+pub(super) struct Request<'a> {
+    pub host: &'a HostArgs,
+    /// `None` keeps the role.
+    pub is_server: Option<bool>,
+    pub token: Option<&'a AddressedToken>,
+    /// The value of `--server`.
+    pub servers: Vec<String>,
+}
+
+impl<'a> Request<'a> {
+    pub fn new(host: &'a HostArgs) -> Self {
+        Self { host, is_server: None, token: None, servers: Vec::new() }
+    }
+
+    /// Returns the servers that the command names.
+    fn named_servers(&self) -> &[String] {
+        let of_token = self.token.map_or(&[][..], |token| &token.servers);
+        if self.servers.is_empty() { of_token } else { &self.servers }
+    }
+}
+
+/// Changes the host, and returns the new plan. Returns `None` if there was nothing to change.
+pub(super) async fn run(
+    global: &GlobalOptions,
+    request: &Request<'_>,
+    mut record: Record,
+    current: Plan,
+) -> anyhow::Result<Option<Plan>> {
+    let installed = Installed::read()?;
+    let servers = merge_servers(request.named_servers(), &known_servers(&installed));
+    let mut plan = current.clone();
+    let address = choose_address(&mut plan, request.host, &addresses::read()?, &servers)?;
+    let contact = contact_cluster(request, &installed, &plan, &servers).await?;
+
+    let is_server = request.is_server.unwrap_or(current.server.is_some());
+    let joins_as_server = is_server && prepare_server(request, &mut plan, &servers).await?;
+    if !is_server && current.server.is_some() {
+        let member = membership::examine_member(&installed, &servers).await?;
+        plan.server = None;
+        plan.other_servers = Some(member.other_servers).filter(|others| !others.is_empty()).unwrap_or(servers.clone());
+    }
+    if contact.is_elsewhere && !plan.is_first() {
+        plan.other_servers = merge_servers(request.named_servers(), &plan.other_servers);
+    }
+    if let Some(server) = &mut plan.server {
+        server.has_backups = true;
+    }
+    request.host.apply_tls_names(&mut plan)?;
+
+    let openings = match &plan.server {
+        Some(_) if joins_as_server && !has_joined(&SERVER) => {
+            preflight::check_host(request.host, &plan, &address, Purpose::Promotion, None)?
+        }
+        Some(server) if request.host.open_firewall => firewall::examine(&address, server.dns_port, true).0,
+        _ => Vec::new(),
+    };
+    let has_work =
+        joins_as_server || contact.needs_certificate || !openings.is_empty() || program::is_outdated(&record);
+    if plan == current && record.replaced.is_empty() && !has_work {
+        return confirm_membership(&installed).await.map(|()| None);
+    }
+    program::require_same_build(program::in_use(&record))?;
+    record.openings.extend(openings);
+    let is_promotion = current.server.is_none() && plan.server.is_some();
+    record.replaced.push(current);
+    record.plan = Some(plan.clone());
+    let installation = Installation {
+        token: request.token.map(|given| &given.token),
+        may_undo: is_promotion,
+        replaces_server: joins_as_server,
+        replaces_certificate: contact.needs_certificate,
+        ..Installation::new(global, request.host, &plan)
+    };
+    installation.run(record).await?;
+    Ok(Some(plan))
+}
+
+/// Applies `--address` to the plan, or else the earlier choice to the addresses that the host has now.
+fn choose_address(
+    plan: &mut Plan,
+    args: &HostArgs,
+    all: &[HostAddress],
+    servers: &[String],
+) -> anyhow::Result<HostAddress> {
+    let source = if plan.is_first() { None } else { addresses::source_towards(servers) };
+    let automatic = || addresses::choose(all, None, source);
+    let kept = all.iter().find(|address| address.ip == plan.address).cloned();
+    let (choice, flag) = addresses::interpret(args.address.as_deref());
+    let (choice, address) = match (args.address.is_some(), plan.address_choice, kept) {
+        (true, ..) => (choice, addresses::choose(all, flag, source)?),
+        // Version 0.3.0 did not record the choice. An address that it would not have chosen was the user's.
+        (_, AddressChoice::Unknown, Some(kept)) if automatic().is_ok_and(|chosen| chosen == kept) => (choice, kept),
+        (_, AddressChoice::Unknown, Some(kept)) => (AddressChoice::Fixed, kept),
+        (_, earlier, Some(kept)) => (earlier, kept),
+        (_, AddressChoice::Fixed, None) => anyhow::bail!(
+            "this host no longer has the address {} that it was set up with; pass --address with the new one, or \
+             --address auto",
+            plan.address
+        ),
+        (_, AddressChoice::Interface, None) => {
+            (AddressChoice::Interface, addresses::choose(all, Some(&plan.interface), Some(plan.address))?)
+        }
+        (_, _, None) => {
+            let on_interface = addresses::choose(all, Some(&plan.interface), Some(plan.address));
+            (AddressChoice::Automatic, on_interface.or_else(|_| automatic())?)
+        }
+    };
+    if args.address.is_some() || choice != AddressChoice::Fixed {
+        plan.second_address = addresses::choose_second(all, flag, &address, plan.service_cidr.parse()?)?;
+    }
+    if address.ip != plan.address {
+        let (is_first, former) = (plan.is_first(), plan.peer_address());
+        if let Some(server) = plan.server.as_mut().filter(|_| is_first) {
+            server.founding_address.get_or_insert(former);
+        }
+    }
+    (plan.address, plan.address_choice) = (address.ip, choice);
+    plan.interface.clone_from(&address.interface);
+    Ok(address)
+}
+
+/// What the command's token and servers mean for the node.
+#[derive(Default)]
+struct Contact {
+    /// The servers do not accept the node's certificate, and the token can replace it.
+    needs_certificate: bool,
+    /// The cluster has to be looked for at the servers that the command names.
+    is_elsewhere: bool,
+}
+
+/// Checks that the command's token and servers are those of this host's cluster.
+async fn contact_cluster(
+    request: &Request<'_>,
+    installed: &Installed,
+    plan: &Plan,
+    servers: &[String],
+) -> anyhow::Result<Contact> {
+    let (named, known) = (request.named_servers(), known_servers(installed));
+    let Some(AddressedToken { token, .. }) = request.token else {
+        if !named.is_empty() {
+            let cluster = describe_as_node(installed, named).await;
+            cluster
+                .with_context(|| format!("{} does not serve this node, so nothing was changed", named.join(", ")))?;
+        }
+        return Ok(Contact { is_elsewhere: !named.is_empty(), ..Contact::default() });
+    };
+    let cluster = describe_as_node(installed, servers).await;
+    let is_member = |server: &String| cluster.iter().flat_map(|it| &it.members).any(|it| it.grpc_address == *server);
+    // The token's CA may be newer than the one with which the host joined.
+    let is_own = plan.ca_sha256 == hex(&token.ca_sha256)
+        || named.iter().any(is_member)
+        || join::is_accepted(&known, token, plan).await;
+    anyhow::ensure!(is_own, OTHER_CLUSTER);
+    // A server makes its agent's token itself.
+    if cluster.is_err() && !request.is_server.unwrap_or(plan.server.is_some()) && plan.server.is_none() {
+        join::ask(servers, token, join::request(&plan.name, plan.address, false)).await?;
+    }
+    let is_elsewhere = !request.servers.is_empty() || !named.iter().any(|server| known.contains(server));
+    Ok(Contact { needs_certificate: cluster.is_err(), is_elsewhere })
+}
+
+async fn describe_as_node(installed: &Installed, servers: &[String]) -> anyhow::Result<ClusterDescription> {
+    OwnIdentity::node(installed, servers)?.context("its agent has no certificate")?.describe().await
+}
+
+/// Returns whether this host has to join as a server, and plans that. It has to if it has no server, or one that the
+/// cluster does not know, as after a restore.
+async fn prepare_server(request: &Request<'_>, plan: &mut Plan, servers: &[String]) -> anyhow::Result<bool> {
+    let has_server = plan.server.is_some() && has_joined(&SERVER);
+    let Some(AddressedToken { token, .. }) = request.token else {
+        anyhow::ensure!(
+            has_server,
+            "a new server needs a token; {}",
+            NEW_TOKEN_ADVICE.replace("create", "create --role server")
+        );
+        return Ok(false);
+    };
+    // The cluster agrees only if it has no member with this name.
+    let cluster = match join::ask(servers, token, join::request(&plan.name, plan.address, true)).await {
+        Ok(response) => response.cluster.unwrap_or_default(),
+        Err(_) if has_server => return Ok(false),
+        Err(error) => return Err(error),
+    };
+    join::test_member_ports(&cluster).await?;
+    let mut members = cluster.members;
+    members.sort_by_key(|member| !member.reachable);
+    plan.other_servers = members.into_iter().map(|member| member.grpc_address).filter(|it| !it.is_empty()).collect();
+    let server = plan.server.get_or_insert_with(|| ServerPlan::new(preflight::choose_dns_port(plan.address)));
+    (server.founding_address, server.node_port_range) = (None, None);
+    Ok(true)
+}
+
+/// Checks that a host that needs no change still works.
+async fn confirm_membership(installed: &Installed) -> anyhow::Result<()> {
+    for settings in installed.both().into_iter().filter(|settings| settings.has_data()) {
+        let unit = settings.daemon.unit;
+        let is_running = Unit::read(unit)?.has("ActiveState=active");
+        anyhow::ensure!(is_running, "this host is set up, but {unit} is not running; see `systemctl status {unit}`");
+    }
+    let cluster = describe_as_node(installed, &known_servers(installed)).await.map_err(|error| {
+        anyhow::anyhow!(
+            "this host is set up, but no server serves it: {error:#}\nIf its certificate has expired or was revoked, \
+             run `fairlead join` with a new token; {NEW_TOKEN_ADVICE}.\nIf the servers have moved, run `fairlead join \
+             --server HOST:7400`."
+        )
+    })?;
+    anyhow::ensure!(!cluster.node_addresses.is_empty(), "the cluster has no node named {}", cluster.name);
+    let role = if installed.server.has_data() { "a server" } else { "a node" };
+    println!("{} is already part of the cluster, as {role}; this host was not changed.", cluster.name);
+    Ok(())
+}

@@ -1,0 +1,52 @@
+//! The backup that `init` starts a cluster from.
+
+use super::layout::SERVER;
+use super::plan::Plan;
+use crate::client::verbs::snapshot::DEFAULT_REVISION_BUMP;
+use anyhow::Context as _;
+use fairlead_server::storage::backup::{self, SavedCluster};
+use fairlead_server::storage::encryption::Identities;
+use serde::{Deserialize, Serialize};
+use std::path::{Path, PathBuf};
+
+/// A backup file, and the files with the keys that open it.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Restore {
+    pub file: PathBuf,
+    identities: Vec<PathBuf>,
+}
+
+impl Restore {
+    /// The paths are made absolute, because the command may be repeated in another directory.
+    pub fn new(file: &Path, identities: &[PathBuf]) -> anyhow::Result<Self> {
+        let identities = identities.iter().map(std::path::absolute).collect::<Result<_, _>>()?;
+        Ok(Self { file: std::path::absolute(file)?, identities })
+    }
+
+    /// Verifies the backup.
+    pub fn read(&self) -> anyhow::Result<SavedCluster> {
+        let cluster = SavedCluster::from_backup(&self.file, &Identities::load(&self.identities)?);
+        cluster.with_context(|| format!("failed to read the backup {}, so nothing was changed", self.file.display()))
+    }
+
+    /// Fills the server's data directory, unless an interrupted run has.
+    pub async fn run(&self, plan: &Plan) -> anyhow::Result<()> {
+        let directory = Path::new(SERVER.data_dir);
+        if backup::read_restore_id(directory)?.is_some() {
+            return Ok(());
+        }
+        let (identities, members) = (Identities::load(&self.identities)?, [(plan.name.clone(), plan.peer_address())]);
+        backup::restore_data_dir_with(&self.file, &identities, directory, &plan.name, &members, DEFAULT_REVISION_BUMP)
+            .await?;
+        Ok(())
+    }
+}
+
+/// Returns the cluster that `snapshot restore` has put into the server's data directory, if no server has run there.
+pub fn find_restored() -> anyhow::Result<Option<SavedCluster>> {
+    if super::install::has_joined(&SERVER) {
+        return Ok(None);
+    }
+    let cluster = SavedCluster::from_data_dir(Path::new(SERVER.data_dir));
+    cluster.with_context(|| format!("failed to read the restored data in {}", SERVER.data_dir))
+}
