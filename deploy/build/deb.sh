@@ -53,7 +53,6 @@ libraries=libc6 compression=(-Zgzip -z1)
 sed -e "s/@VERSION@/$version/; s/@ARCHITECTURE@/$architecture/; s/@SIZE@/$(du -sk "$root" | cut -f1)/" \
   -e "s/@SHARED_LIBRARIES@/$libraries/; s/@MAINTAINER@/$maintainer/" deploy/package/control > "$root/DEBIAN/control"
 install -m 755 -t "$root/DEBIAN" deploy/package/{preinst,postinst,prerm,postrm}
-(cd "$root" && find etc -type f -printf '/%p\n' | LC_ALL=C sort) > "$root/DEBIAN/conffiles"
 (cd "$root" && find usr -type f -print0 | LC_ALL=C sort -z | xargs -0 md5sum) > "$root/DEBIAN/md5sums"
 find "$root" -print0 | xargs -0 touch --no-dereference --date="@$SOURCE_DATE_EPOCH"
 mkdir -p "$output"

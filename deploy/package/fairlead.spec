@@ -29,7 +29,7 @@ Installing the package does not enable or start any service. Run
 
 %install
 cp -a %{files_root}/. %{buildroot}
-mkdir %{buildroot}/usr/share/fairlead
+install -D -m 644 -t %{buildroot}/etc/fairlead %{buildroot}/usr/share/fairlead/*.toml
 echo %{version} > %{buildroot}/usr/share/fairlead/version
 
 # In each script, $1 is the number of versions that will be installed when this step has ended.
@@ -45,6 +45,14 @@ fi
 
 %post
 rm -f /var/lib/fairlead/removed-version
+# The files that a lone binary has installed would override the package's.
+for file in /etc/systemd/system/fairlead-* /etc/sysusers.d/fairlead.conf /etc/tmpfiles.d/fairlead.conf; do
+    if [ -f "$file" ] && grep -q '^# Written by fairlead init or join' "$file"; then
+        rm "$file"
+        link=/etc/systemd/system/multi-user.target.wants/${file##*/}
+        [ ! -L "$link" ] || ln -sf "/usr/lib/systemd/system/${file##*/}" "$link"
+    fi
+done
 systemd-sysusers fairlead.conf || exit 1
 systemd-tmpfiles --create fairlead.conf
 if [ -d /run/systemd/system ]; then
@@ -65,10 +73,13 @@ if [ -x /usr/bin/fairlead ] && ! /usr/bin/fairlead dns uninstall; then
     exit 1
 fi
 if [ -d /run/systemd/system ]; then
-    if systemctl --quiet is-active fairlead-agent.service; then
-        echo "fairlead: this node's rules stay in its kernel until it boots; \`fairlead agent cleanup\`, before the package goes, removes them." >&2
-    fi
     systemctl stop %{units}
+fi
+# Nothing could remove the rules once the program is gone. They guard the pod network, so that goes first.
+if [ -n "$(ls -A /var/lib/fairlead/agent 2> /dev/null)" ]; then
+    if ! { /usr/bin/fairlead network delete && /usr/bin/fairlead agent cleanup; }; then
+        echo "fairlead: this node's rules stay in its kernel until it boots." >&2
+    fi
 fi
 systemctl --quiet --no-reload disable %{units}
 [ -z "$(ls -A /var/lib/fairlead/server 2> /dev/null)" ] || echo %{version} > /var/lib/fairlead/removed-version

@@ -48,7 +48,7 @@ until_true() {
   while [ $SECONDS -lt $end ]; do code=0; "$@" > "$said" 2>&1 || code=$?; [ $code != 0 ] || break; sleep 0.2; done
   note $code "$what"
 }
-inside() { nsenter -t "$leader" -m -u -i -n -p -r -w -- env PATH=/usr/sbin:/usr/bin:/sbin:/bin DEBIAN_FRONTEND=noninteractive "$@"; }
+inside() { nsenter -t "$leader" -m -u -i -n -p -r -w -- env PATH=/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin DEBIAN_FRONTEND=noninteractive "$@"; }
 outside() { ip netns exec $out "$@"; }
 # A shell line in the host.
 sh_in() { inside bash -c "$1"; }
@@ -128,7 +128,7 @@ refuse "nothing runs" sh_in 'systemctl is-active fairlead-server fairlead-agent 
 expect "both users are there, without a shell" sh_in 'getent passwd fairlead fairlead-agent | grep -c nologin | grep -qx 2'
 expect "the manual is there" sh_in 'zcat /usr/share/man/man1/fairlead-server.1.gz | grep -q initial.*cluster'
 expect "bash completes" sh_in '. /usr/share/bash-completion/bash_completion; . /usr/share/bash-completion/completions/fairlead; complete -p fairlead'
-expect "systemd knows every setting of the units" inside systemd-analyze verify --man=no fairlead-server.service fairlead-agent.service fairlead-dns-standby.service fairlead-drain.service
+expect "systemd knows every setting of the units" inside systemd-analyze verify --man=no fairlead-server.service fairlead-agent.service fairlead-dns-standby.service fairlead-drain.service fairlead-wait.service fairlead-dns-refresh.{path,service}
 
 echo "package.sh: a server"
 sh_in "printf 'name = \"n1\"\nlisten-dns = \"$host:53\"\ninitial-cluster = \"n1=$host:7401\"\nbackup-dir = \"/var/lib/fairlead/backups\"\n' >> /etc/fairlead/server.toml"
@@ -231,10 +231,9 @@ echo "package.sh: removed"
 sh_in 'systemctl --quiet enable fairlead-server; systemctl start fairlead-agent'
 until_true "with rules in the kernel" 60 sh_in 'nft list table ip fairlead'
 expect "it is removed" inside dpkg -r fairlead
-spoke "with a word on the rules that stay" "agent cleanup"
 expect "the host's resolver is restored" sh_in 'cmp /root/resolv.conf /etc/resolv.conf && ! ls /etc/fairlead/resolv.conf.* && ! ls /etc/systemd/system/*.wants/fairlead-dns-standby.service'
 refuse "nothing runs" sh_in 'pgrep -x fairlead'
-expect "the rules stay" sh_in 'nft list table ip fairlead'
+expect "no rule is left" sh_in '! nft list tables | grep fairlead'
 expect "data, settings and users stay" sh_in 'ls /var/lib/fairlead/server/admin.yaml /etc/fairlead/server.toml && getent passwd fairlead fairlead-agent'
 refuse "an older package is refused on that data" inside dpkg -i /root/old.deb
 expect "it comes back" inside dpkg -i /root/new.deb
