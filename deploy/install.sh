@@ -8,7 +8,7 @@ usage() {
 usage: install.sh [--bin-dir DIRECTORY] SOURCE
 
 SOURCE is a directory, or an http(s) URL of one, with SHA256SUMS and the tarballs of a release.
-The binary goes to /usr/bin, where the systemd units expect it, unless --bin-dir names another directory.
+The binary goes to /usr/local/bin, or replaces one in /usr/bin, unless --bin-dir names another directory.
 Units that 'fairlead init' or 'fairlead join' installed are replaced by those of the release.
 TEXT
 }
@@ -45,8 +45,21 @@ refuse_packaged_binary() {
   fi
 }
 
+# The first line of each file that 'fairlead init' or 'fairlead join' has installed in /etc.
+header='# Written by fairlead init or join, which may write it again.'
+
+# Prints the program that the agent's unit in the directory $1 runs.
+program_of() {
+  sed -n 's|^ExecStart=\([^ ]*fairlead\) .*|\1|p' "$1/systemd/system/fairlead-agent.service" 2> /dev/null
+}
+
 # Prints the directory with the unit files that run the binary in $bin_dir, if they are installed.
 find_units() {
+  if [ "$(head -n 1 /etc/systemd/system/fairlead-agent.service 2> /dev/null)" = "$header" ] &&
+    [ "$(readlink -f "$(program_of /etc)")" = "$bin_dir/fairlead" ]; then
+    echo /etc
+    return 0
+  fi
   lib=${bin_dir%/*}/lib
   if [ "$(readlink -f /usr/bin/fairlead)" = "$bin_dir/fairlead" ]; then
     lib=/usr/lib
@@ -59,21 +72,29 @@ find_units() {
 
 # Installs the unpacked unit files into the directory $1, as an upgrade of the package would.
 replace_units() {
+  program=$(program_of "$1") || return
   for file in "$units"/*; do
     case $file in
-      *.service) path=$1/systemd/system/${file##*/} ;;
+      *.service | *.path) path=$1/systemd/system/${file##*/} ;;
       *.sysusers | *.tmpfiles) path=$1/${file##*.}.d/fairlead.conf ;;
       *) continue ;;
     esac
+    if [ "$1" = /etc ]; then
+      # A file without the header is the administrator's.
+      [ ! -e "$path" ] || [ "$(head -n 1 "$path")" = "$header" ] || continue
+      { echo "$header" && sed "s|/usr/bin/fairlead|$program|g" "$file"; } > "$work/unit" || return
+      file=$work/unit
+    fi
     new=$path.new
     install -D -m 644 "$file" "$new" && sync "$new" && mv -f "$new" "$path" || return
   done
-  [ "$1" = /usr/lib ] && [ -d /run/systemd/system ] || return 0
+  case $1 in /etc | /usr/lib) [ -d /run/systemd/system ] || return 0 ;; *) return 0 ;; esac
   systemd-sysusers fairlead.conf && systemd-tmpfiles --create fairlead.conf && systemctl daemon-reload
 }
 
 main() {
-  bin_dir=/usr/bin source="" work="" new=""
+  bin_dir=/usr/local/bin source="" work="" new=""
+  if [ -f /usr/bin/fairlead ] && [ ! -L /usr/bin/fairlead ]; then bin_dir=/usr/bin; fi
   while [ $# -gt 0 ]; do
     case $1 in
       -h | --help) usage && exit ;;
@@ -140,8 +161,9 @@ main() {
   if has fairlead && ! cmp -s "$(command -v fairlead)" "$bin_dir/fairlead"; then
     echo "Warning: your PATH finds another binary first, $(command -v fairlead)." >&2
   fi
-  if [ -e /usr/bin/fairlead ] && ! cmp -s /usr/bin/fairlead "$bin_dir/fairlead"; then
-    echo "Warning: the systemd units run /usr/bin/fairlead, which is another binary." >&2
+  program=$(program_of /etc || echo /usr/bin/fairlead)
+  if [ -e "$program" ] && ! cmp -s "$program" "$bin_dir/fairlead"; then
+    echo "Warning: the systemd units run $program, which is another binary." >&2
   else
     echo "Create a cluster with 'fairlead init', or restart the units of an existing one to run this version."
   fi

@@ -24,6 +24,7 @@ test_rpm() {
   expect "it is removed" inside rpm --erase fairlead
   expect "the host's resolver is restored" inside cmp /root/resolv.conf /etc/resolv.conf
   refuse "nothing runs" inside pgrep -x fairlead
+  expect "no rule is left" sh_in '! nft list tables | grep fairlead'
   expect "no unit is enabled" sh_in '[ -z "$(find /etc/systemd/system -type l -name "fairlead*")" ]'
   expect "data and settings stay" inside ls /var/lib/fairlead/server/admin.yaml /etc/fairlead/server.toml.rpmsave
   refuse "an older package is refused on that data" inside "${install[@]}" /root/old.rpm
@@ -33,16 +34,17 @@ test_rpm() {
 
 test_install_script() {
   echo "package.sh: the install script"
-  local tarball unit=/usr/lib/systemd/system/fairlead-agent.service
+  local tarball unit=/etc/systemd/system/fairlead-agent.service
   tarball=$(deploy/build/tarball.sh "$program" "$run/release")
   mv "$tarball.sha256" "$run/release/SHA256SUMS"
   cp deploy/install.sh "$run/release"
   tar -c -C "$run" release | inside tar -x -C /root
   inside rm -rf /var/lib/fairlead /etc/fairlead
+  expect "/usr becomes read-only" sh_in 'mount --bind /usr/local /usr/local && mount --rbind /usr /usr && mount -o remount,bind,ro /usr'
   expect "it installs the binary" inside sh /root/release/install.sh /root/release
   expect "init creates a cluster" inside fairlead init --address "$host" --skip-checks
   expect "its units are made outdated" sh_in "cp $unit /root/unit && sed -i 's/^Description=.*/Description=old/' $unit &&
-    rm /usr/lib/systemd/system/fairlead-drain.service && systemctl daemon-reload"
+    rm /etc/systemd/system/fairlead-drain.service && systemctl daemon-reload"
   expect "it installs a second binary" inside sh /root/release/install.sh --bin-dir /opt /root/release
   expect "which leaves the units alone" inside grep -x Description=old "$unit"
   expect "it upgrades" inside sh /root/release/install.sh /root/release
