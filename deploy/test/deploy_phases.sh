@@ -20,6 +20,8 @@ phase_up() {
   held "$(echo $all | wc -w) Debian hosts, systemd $(on flh1 systemctl is-system-running --wait), $("$ansible/bin/ansible" --version | sed -n 1p)"
 }
 
+phase_down() { $hosts down; }
+
 phase_virgin() {
   step "check mode on virgin hosts"
   play site --check -e "fairlead_file=$run/fairlead" || fail "site --check fails"

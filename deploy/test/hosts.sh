@@ -6,7 +6,10 @@
 #        hosts.sh in NAME CMD…     in the host's network namespace, with this machine's files
 #        hosts.sh from CMD…        in the operator's namespace
 #        hosts.sh cut NAME         the power goes: every process at once, and what its kernel held (rules, connections)
+#        hosts.sh shutdown NAME    a clean shutdown
 #        hosts.sh boot NAME        the same disk again
+#        hosts.sh dhcp NAME IP     from its next boot on, the host configures its link itself, and is expected at IP
+#        hosts.sh address NAME     prints its IP address; `mac` prints its MAC address
 #        hosts.sh folder           where the key, known_hosts and the hosts' logs are
 #        hosts.sh root             prints the shared root's path, after making it if necessary
 #        hosts.sh down             everything goes: processes, mounts, namespaces, control groups, files
@@ -21,6 +24,8 @@ hierarchies() { local one; for one in systemd unified memory pids cpu; do [ ! -d
 die() { echo "hosts.sh: $*" >&2; exit 1; }
 number() { [[ ${1:-} =~ ^flh[1-9]$ ]] && [ -d "$run/$1" ] || die "no host is called ${1:-}: $(names)"; echo "${1#flh}"; }
 names() { local one; for one in "$run"/flh?; do [ ! -d "$one" ] || basename "$one"; done | xargs; }
+address() { cat "$run/$1/leased" 2> /dev/null || echo "$net.1$(number "$1")"; }
+mac() { echo "02:77:00:00:00:0$(number "$1")"; }
 
 # The root that all share; named by what is in it.
 rootfs() {
@@ -40,8 +45,9 @@ cable() {
   local name=$1 n=${1#flh}
   ip netns add "$name"
   ip -n "$name" link set lo up
-  ip link add "$name" netns flh-sw type veth peer name eth0 netns "$name"
+  ip link add "$name" netns flh-sw type veth peer name eth0 address "$(mac "$name")" netns "$name"
   ip -n flh-sw link set "$name" master br0 up
+  [ ! -e "$run/$name/leased" ] || return 0
   ip -n "$name" addr add "$net.1$n/24" dev eth0
   ip -n "$name" link set eth0 up
   ip -n "$name" route add default via "$net.1"
@@ -66,7 +72,7 @@ boot() {
 await() {
   local name end=$((SECONDS + 120))
   for name in "$@"; do
-    until nsenter --net=/run/netns/flh-sw timeout 1 bash -c "exec 3<> /dev/tcp/$net.1${name#flh}/22 && read -r -t 1 -u 3" 2> /dev/null; do
+    until nsenter --net=/run/netns/flh-sw timeout 1 bash -c "exec 3<> /dev/tcp/$(address "$name")/22 && read -r -t 1 -u 3" 2> /dev/null; do
       [ $SECONDS -lt $end ] || { tail -n 20 "$run/$name/log" >&2; die "$name does not come up"; }
       sleep 0.2
     done
@@ -94,6 +100,13 @@ power_off() {
   ip netns del "$name" 2> /dev/null || true
   for d in $(hierarchies); do [ ! -d "$d/$name" ] || find "$d/$name" -depth -type d -exec rmdir {} \; 2> /dev/null || true; done
   rm -rf "/run/systemd/nspawn/propagate/$name" "/run/systemd/nspawn/locks/$lock"
+}
+
+shut_down() {
+  "$0" ssh "$1" systemctl poweroff --no-block || true
+  timeout 90 tail --pid="$(cat "$run/$1/pid")" --sleep-interval=0.1 -f /dev/null || die "$1 does not shut down"
+  rm "$run/$1/pid"
+  power_off "$1"
 }
 
 # The recorded process IDs may belong to other programs by now, so they must not be signalled.
@@ -156,14 +169,17 @@ case ${1:-} in
   up) up "${2:-3}" ;;
   down) down ;;
   cut) power_off "${2:-}" ;;
+  shutdown) number "${2:-}" > /dev/null; shut_down "$2" ;;
+  dhcp) number "${2:-}" > /dev/null; echo "${3:?the address is missing}" > "$run/$2/leased" ;;
+  address | mac) number "${2:-}" > /dev/null; "$1" "$2" ;;
   boot) boot "${2:-}"; await "$2" ;;
   folder) echo "$run" ;;
   root) rootfs ;;
   from) shift; exec nsenter --net=/run/netns/flh-sw "$@" ;;
   in) number "${2:-}" > /dev/null; exec nsenter --net="/run/netns/$2" "${@:3}" ;;
   ssh)
-    n=$(number "${2:-}")
-    exec nsenter --net=/run/netns/flh-sw ssh -i "$run/key" -o UserKnownHostsFile="$run/known_hosts" -o BatchMode=yes -o LogLevel=ERROR \
-      -o ControlMaster=auto -o ControlPersist=60 -o ControlPath="$run/ssh-%r@%h" "root@$net.1$n" "${@:3}" ;;
-  *) die "usage: hosts.sh up [N] | ssh NAME [CMD] | in NAME CMD | from CMD | cut NAME | boot NAME | folder | root | down" ;;
+    number "${2:-}" > /dev/null
+    exec nsenter --net=/run/netns/flh-sw ssh -i "$run/key" -o HostKeyAlias="$2" -o UserKnownHostsFile="$run/known_hosts" -o BatchMode=yes -o LogLevel=ERROR \
+      -o ControlMaster=auto -o ControlPersist=60 -o ControlPath="$run/ssh-%r@%h" "root@$(address "$2")" "${@:3}" ;;
+  *) die "usage: hosts.sh up [N] | ssh NAME [CMD] | in NAME CMD | from CMD | cut NAME | shutdown NAME | boot NAME | dhcp NAME IP | address NAME | mac NAME | folder | root | down" ;;
 esac
