@@ -223,7 +223,8 @@ event_restore() {
   draw "${lost[@]}"
   local first=$drawn
   step "seed $seed: ${lost[*]} lost, and $first restored"
-  on "$first" 'touch /run/changed; fairlead label namespace default --overwrite changed=$RANDOM' > /dev/null
+  # A server saves another backup only after a change.
+  on "$first" 'touch /run/changed; fairlead label namespace default changed=yes' > /dev/null
   within 60 "$first saves no backup" has_current_backup "$first"
   # shellcheck disable=SC2016 # the host expands it
   on "$first" 'cd /var/lib/fairlead/backups; cp "$(ls -t | head -n 1)" /root/backup'
@@ -298,8 +299,9 @@ phase_dhcp() {
 
 # Needs phase_dhcp.
 phase_lifecycle() {
-  local one
+  local one count=30
+  [ -z "$short" ] || count=1
   build_packages
-  for one in ${SEEDS:-$([ -n "$short" ] && echo 1 || seq 30)}; do live_through_seed "$one"; done
+  for one in ${SEEDS:-$(seq $count)}; do live_through_seed "$one"; done
   expect_check_to_notice_lost_names
 }
