@@ -56,7 +56,7 @@ install_dhcp_clients() {
     printf "[Match]\nName=eth0\n[Network]\nDHCP=ipv4\nLinkLocalAddressing=no\n[DHCPv4]\nUseDomains=yes\n" > /etc/systemd/network/eth0.network
     systemctl enable -q systemd-networkd systemd-networkd-wait-online'
   on flh2 'systemctl mask -q systemd-resolved; rm /etc/resolv.conf; touch /etc/resolv.conf
-    printf "[main]\ndns=default\nsystemd-resolved=false\n" > /etc/NetworkManager/conf.d/dns.conf
+    printf "[main]\nrc-manager=file\nsystemd-resolved=false\n" > /etc/NetworkManager/conf.d/dns.conf
     umask 077; nmcli --offline connection add type ethernet con-name eth0 ifname eth0 ipv6.method disabled \
       > /etc/NetworkManager/system-connections/eth0.nmconnection'
   on flh3 'printf "auto eth0\niface eth0 inet dhcp\n" > /etc/network/interfaces'
