@@ -3,6 +3,7 @@
 #
 # Each host has another DHCP client: systemd-networkd with systemd-resolved on flh1, NetworkManager on flh2, and dhclient on
 # flh3. Each exposes a unit as the Service `hello` and as a Service of its own, such as `only-flh2`.
+# The host checks are skipped, because the hosts share one disk and unpack packages on it.
 # SEEDS="1 2" selects the sequences. The hosts keep their DHCP clients, so these phases have to be the last.
 
 # Every sequence has a restore as well.
@@ -113,7 +114,7 @@ expose_hello() {
 join_as() {
   local command
   command=$(on "$(first_server)" fairlead token create --print-join-command --role "$2")
-  succeeds "$1" "$command"
+  succeeds "$1" "$command --skip-checks"
   roles[$1]=$2
 }
 
@@ -230,7 +231,7 @@ event_restore() {
   on "$first" 'cd /var/lib/fairlead/backups; cp "$(ls -t | head -n 1)" /root/backup'
   reinstall_all "${lost[@]}"
   for host in "${lost[@]}"; do roles[$host]=none; done
-  succeeds "$first" 'fairlead init --restore /root/backup && fairlead get service only-flh1 only-flh2 only-flh3'
+  succeeds "$first" 'fairlead init --skip-checks --restore /root/backup && fairlead get service only-flh1 only-flh2 only-flh3'
   roles[$first]=server
   for host in $(hosts_with_role none); do
     within 60 "the lost node $host does not expire" has_expired "$first" "$host"
@@ -249,7 +250,7 @@ create_cluster() {
   # shellcheck disable=SC2086
   draw $three
   for host in $three; do roles[$host]=none; done
-  succeeds "$drawn" 'fairlead init'
+  succeeds "$drawn" 'fairlead init --skip-checks'
   roles[$drawn]=server
   for host in $(hosts_with_role none); do
     draw agent server
