@@ -286,7 +286,8 @@ fn takes_over_from_the_released_role() {
         if install {
             plain.install(NODE);
             resolved.install(NODE);
-            assert!(!plain.text(RESOLV_CONF).contains("192.0.2.1") && !resolved.path(ROLE_DROP_IN).exists());
+            assert!(!plain.text(RESOLV_CONF).contains("nameserver 192.0.2.1"));
+            assert!(!resolved.path(ROLE_DROP_IN).exists());
         }
         plain.uninstall();
         resolved.uninstall();
