@@ -99,7 +99,7 @@ pub fn resolv_conf(settings: &Settings, original: &[u8], hostname: &str, leased:
     lines.join("\n") + "\n"
 }
 
-/// Returns the original's name servers that an installed resolv.conf records. One from version 0.3.0 has no record.
+/// Returns the original name servers that an installed resolv.conf records. One from version 0.3.0 has no record.
 pub fn recorded_original(installed: &[u8]) -> Option<Vec<Server>> {
     let text = decode(installed);
     let listed = text.lines().find_map(|line| line.strip_prefix(ORIGINAL_COMMENT))?;

@@ -47,9 +47,9 @@ pub struct Installation<'a> {
     pub may_undo: bool,
     /// Whether the server's data directory has been filled from a backup beforehand.
     pub is_restored: bool,
-    /// Whether the server joins anew, in place of one that the cluster does not know.
+    /// Whether the server joins as a new member, because the cluster does not have it.
     pub replaces_server: bool,
-    /// Whether the agent joins anew, because the servers do not accept its certificate.
+    /// Whether the agent needs a new certificate, because the servers reject its current one.
     pub replaces_certificate: bool,
 }
 

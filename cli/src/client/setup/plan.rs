@@ -148,7 +148,8 @@ impl Plan {
         [AddressChoice::Automatic, AddressChoice::Interface].contains(&self.address_choice)
     }
 
-    /// Returns the interface in which they look for it. A mere node uses its route to the servers by default.
+    /// Returns the interface whose address the daemons follow. By default, a host without a server follows its route to
+    /// the servers instead.
     fn followed_interface(&self) -> Option<&str> {
         let is_named = self.address_choice == AddressChoice::Interface;
         (is_named || (self.follows_host() && self.server.is_some())).then_some(&self.interface)

@@ -45,7 +45,7 @@ pub struct Record {
     /// The backup that the cluster starts from.
     #[serde(default)]
     pub restore: Option<Restore>,
-    /// Whether any backup on this host is from the running command, so that undoing the command deletes it.
+    /// Whether the host had no backups before the running command. Undoing that command then deletes those that it made.
     #[serde(skip)]
     pub owns_backups: bool,
 }
