@@ -15,7 +15,7 @@ use std::net::{IpAddr, SocketAddr};
 #[doc(hidden)]
 pub use crate::compat::trace::*;
 
-/// The effect of the rule that sets [`crate::host::SERVICE_FLOW_MARK`].
+/// The effect of the rule that sets [`crate::host::ADMITTED_FLOW_MARK`].
 pub const MARKS_SERVICE_FLOW: &str = "marks the connection as Service traffic";
 
 /// The first packet of a connection. It is assumed to enter through an interface that the transit guard covers and to

@@ -15,7 +15,7 @@ use crate::kernel::catalog::PROBES_CHAIN;
 use crate::kernel::keeper::{Chain, Jump, Position, Table, TableChain, match_service_flow, needs_no_escaping};
 use crate::packet::tcp::PROBE_WINDOW;
 use crate::plan::Family;
-use crate::plan::host::SERVICE_FLOW_MARK;
+use crate::plan::host::ADMITTED_FLOW_MARK;
 use crate::plan::iptables::rule::service_flow_match;
 use crate::plan::nftables::set::family_name;
 
@@ -24,7 +24,7 @@ const AFTER_FIREWALLS: i32 = 450;
 /// The size of a probe's TCP header in 32-bit words. Its only option is the maximum segment size.
 const HEADER_WORDS: u32 = 6;
 /// The conntrack mark by which the output hook recognizes the reset for a dry probe.
-const ANSWERED_MARK: u32 = 0xfa11_0000 | SERVICE_FLOW_MARK;
+const ANSWERED_MARK: u32 = 0xfa11_0000 | ADMITTED_FLOW_MARK;
 
 /// Returns the table of a family.
 pub(super) fn nftables_table(family: Family) -> Table {

@@ -5,7 +5,7 @@ use super::plan::{Plan, Tunnel};
 use crate::kernel::keeper::{Set, Table, TableChain};
 use crate::packet::format_mac;
 use crate::plan::Family;
-use crate::plan::host::SERVICE_FLOW_MARK;
+use crate::plan::host::ADMITTED_FLOW_MARK;
 use crate::plan::iptables::rule::MASQUERADE_MARK;
 use crate::plan::nftables::set::family_name;
 use fairlead_proto::model::pod_network::BRIDGE;
@@ -30,7 +30,7 @@ fn keyword(range: &IpNet) -> &'static str {
 
 /// Lets a connection pass the host's iptables rules, as those of Services do.
 fn admit() -> String {
-    format!("ct mark set ct mark | {SERVICE_FLOW_MARK:#x}")
+    format!("ct mark set ct mark | {ADMITTED_FLOW_MARK:#x}")
 }
 
 /// Returns the `inet` table. A change of a peer changes only elements of its sets.

@@ -1,7 +1,7 @@
 //! Parses `iptables-save` output. Parsing never fails: a rule with syntax that Fairlead never writes is kept as text
 //! only.
 
-use crate::host::SERVICE_FLOW_MARK;
+use crate::host::{ADMITTED_FLOW_MARK, OWN_FLOW_MARK};
 use crate::iptables::observed::{Observed, ObservedRule};
 use crate::iptables::rule::{ConntrackStates, NetMatch, Recent, Rule, Target, parse_probability};
 use crate::iptables::{ChainNames, FamilyTable};
@@ -52,7 +52,7 @@ pub fn parse_rule(text: &str) -> Option<Rule> {
             "-j" => parse_target(&mut rule, &mut tokens)?,
             "-m" => match tokens.next()? {
                 "connmark" => {
-                    expect_service_flow_option("--mark", &mut tokens)?;
+                    expect_bits("--mark", OWN_FLOW_MARK, &mut tokens)?;
                     rule.service_flow = true;
                 }
                 name => check_module(name)?,
@@ -124,7 +124,7 @@ fn parse_target<'a>(rule: &mut Rule, tokens: &mut impl Iterator<Item = &'a str>)
             let endpoint = tokens.next().filter(|token| *token == "--to-destination").and_then(|_| tokens.next());
             Target::Dnat(endpoint?.parse().ok()?)
         }
-        "CONNMARK" => expect_service_flow_option("--set-xmark", tokens).map(|()| Target::MarkServiceFlow)?,
+        "CONNMARK" => expect_bits("--set-xmark", ADMITTED_FLOW_MARK, tokens).map(|()| Target::MarkServiceFlow)?,
         "MARK" => {
             let (value, mask) = tokens
                 .next()
@@ -138,10 +138,10 @@ fn parse_target<'a>(rule: &mut Rule, tokens: &mut impl Iterator<Item = &'a str>)
     tokens.next().is_none().then_some(())
 }
 
-/// Consumes `OPTION VALUE/MASK`, which must name exactly the bit of Service connections.
-fn expect_service_flow_option<'a>(option: &str, tokens: &mut impl Iterator<Item = &'a str>) -> Option<()> {
+/// Consumes `OPTION VALUE/MASK`, which must name exactly these `bits`.
+fn expect_bits<'a>(option: &str, bits: u32, tokens: &mut impl Iterator<Item = &'a str>) -> Option<()> {
     tokens.next().filter(|token| *token == option)?;
-    (parse_value_and_mask(tokens.next()?)? == (SERVICE_FLOW_MARK, SERVICE_FLOW_MARK)).then_some(())
+    (parse_value_and_mask(tokens.next()?)? == (bits, bits)).then_some(())
 }
 
 fn check_module(name: &str) -> Option<()> {

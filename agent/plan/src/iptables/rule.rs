@@ -4,7 +4,7 @@
 //!
 //! Invariant: a rendered rule is a single line. Free text enters it only through [`sanitize_comment`].
 
-use crate::host::SERVICE_FLOW_MARK;
+use crate::host::{ADMITTED_FLOW_MARK, OWN_FLOW_MARK};
 use crate::service::Protocol;
 use ipnet::IpNet;
 use std::fmt;
@@ -78,7 +78,7 @@ pub enum Target {
         /// The bits to clear first.
         mask: u32,
     },
-    /// Sets [`SERVICE_FLOW_MARK`] in the conntrack mark.
+    /// Sets [`ADMITTED_FLOW_MARK`] in the conntrack mark.
     MarkServiceFlow,
     /// Replaces the source with this node's address and a random port.
     Masquerade,
@@ -97,7 +97,7 @@ pub struct Rule {
     pub in_interface: Option<Box<str>>,
     /// Matches packets that leave through their incoming interface. Requires `in_interface`.
     pub same_interface: bool,
-    /// Matches connections whose conntrack mark has [`SERVICE_FLOW_MARK`].
+    /// Matches connections whose conntrack mark has [`OWN_FLOW_MARK`].
     pub service_flow: bool,
     /// Matches the transport protocol.
     pub protocol: Option<Protocol>,
@@ -246,13 +246,13 @@ impl fmt::Display for Rule {
 /// The match for connections to a Service.
 #[must_use]
 pub fn service_flow_match() -> String {
-    format!("-m connmark --mark {SERVICE_FLOW_MARK:#x}/{SERVICE_FLOW_MARK:#x}")
+    format!("-m connmark --mark {OWN_FLOW_MARK:#x}/{OWN_FLOW_MARK:#x}")
 }
 
 /// The target that marks a connection to a Service.
 #[must_use]
 pub fn service_flow_target() -> String {
-    format!("-j CONNMARK --set-xmark {SERVICE_FLOW_MARK:#x}/{SERVICE_FLOW_MARK:#x}")
+    format!("-j CONNMARK --set-xmark {ADMITTED_FLOW_MARK:#x}/{ADMITTED_FLOW_MARK:#x}")
 }
 
 fn render_target(rule: &Rule) -> Option<String> {

@@ -4,7 +4,7 @@
 //! full rule.
 
 use crate::Family;
-use crate::host::SERVICE_FLOW_MARK;
+use crate::host::{ADMITTED_FLOW_MARK, OWN_FLOW_MARK};
 use crate::nftables::set::family_name;
 use crate::service::Protocol;
 use ipnet::IpNet;
@@ -63,9 +63,9 @@ pub enum Statement {
     State(String, bool),
     /// Matches if the destination was translated (`ct status dnat`).
     IsDnat,
-    /// Matches if the conntrack mark has [`SERVICE_FLOW_MARK`]; negated if the flag is `true`.
+    /// Matches if the conntrack mark has [`OWN_FLOW_MARK`]; negated if the flag is `true`.
     ServiceFlow(bool),
-    /// Sets [`SERVICE_FLOW_MARK`] in the conntrack mark.
+    /// Sets [`ADMITTED_FLOW_MARK`] in the conntrack mark.
     MarkServiceFlow,
     /// Matches the incoming interface. If the flag is `true`, the packet must also leave through it.
     Interface(bool),
@@ -135,11 +135,11 @@ fn parse_statement<'a, 'b>(family: Family, tokens: Tokens<'a, 'b>) -> Option<(St
         ["ct", "state", "!=", state, rest @ ..] => (Statement::State((*state).to_owned(), true), rest),
         ["ct", "state", state, rest @ ..] => (Statement::State((*state).to_owned(), false), rest),
         ["ct", "status", "dnat", rest @ ..] => (Statement::IsDnat, rest),
-        ["ct", "mark", "set", "ct", "mark", "|", bit, rest @ ..] if is_flow_mark(bit) => {
+        ["ct", "mark", "set", "ct", "mark", "|", bits, rest @ ..] if is_mark(bits, ADMITTED_FLOW_MARK) => {
             (Statement::MarkServiceFlow, rest)
         }
-        ["ct", "mark", "&", bit, "==", value, rest @ ..] if is_flow_mark(bit) => {
-            (Statement::ServiceFlow(!is_flow_mark(value)), rest)
+        ["ct", "mark", "&", bit, "==", value, rest @ ..] if is_mark(bit, OWN_FLOW_MARK) => {
+            (Statement::ServiceFlow(!is_mark(value, OWN_FLOW_MARK)), rest)
         }
         ["iifname", name, "oifname", other, rest @ ..] if name == other => (Statement::Interface(true), rest),
         ["iifname", _, rest @ ..] => (Statement::Interface(false), rest),
@@ -168,8 +168,8 @@ fn parse_statement<'a, 'b>(family: Family, tokens: Tokens<'a, 'b>) -> Option<(St
     })
 }
 
-fn is_flow_mark(token: &str) -> bool {
-    token.strip_prefix("0x").and_then(|hex| u32::from_str_radix(hex, 16).ok()) == Some(SERVICE_FLOW_MARK)
+fn is_mark(token: &str, mark: u32) -> bool {
+    token.strip_prefix("0x").and_then(|hex| u32::from_str_radix(hex, 16).ok()) == Some(mark)
 }
 
 fn parse_side(token: &str) -> Option<AddressSide> {

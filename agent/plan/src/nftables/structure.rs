@@ -16,7 +16,7 @@
 //! Invariant: a base chain is of type `nat`, which only the first packet of a connection passes, or exists only for a
 //! feature in use. The kernel skips a hook's remaining nat chains once one has translated the packet.
 
-use crate::host::{SERVICE_FLOW_MARK, TransitGuard};
+use crate::host::{ADMITTED_FLOW_MARK, OWN_FLOW_MARK, TransitGuard};
 use crate::nftables::class::Class;
 use crate::nftables::diff;
 use crate::nftables::op::Op;
@@ -124,7 +124,7 @@ pub fn hook_line(kind: &str, hook: &str, priority: i32, policy: &str) -> String 
 
 /// Matches the connections that a `pick` chain translated.
 fn service_flow_match() -> String {
-    format!("ct mark & {SERVICE_FLOW_MARK:#010x} == {SERVICE_FLOW_MARK:#010x}")
+    format!("ct mark & {OWN_FLOW_MARK:#010x} == {OWN_FLOW_MARK:#010x}")
 }
 
 /// Returns the declaration of the set or map called `name`, or `None` if Fairlead has none by that name.
@@ -343,7 +343,7 @@ impl StructureBuilder<'_> {
         let (ip, map) = (self.family_keyword(), Set::Endpoints(class.protocol).name());
         let dnat_to_slot = |slot: &str| format!("{protocol} dnat {ip} to meta priority & f:ffff . {slot} map @{map}");
         let dnat_to_random_slot = |slots: u32| dnat_to_slot(&format!("numgen random mod {slots}"));
-        let mut rules = vec![format!("ct mark set ct mark | {SERVICE_FLOW_MARK:#010x}")];
+        let mut rules = vec![format!("ct mark set ct mark | {ADMITTED_FLOW_MARK:#010x}")];
         if let Some(seconds) = class.affinity {
             let key = self.affinity_key();
             let [addresses, ports] = affinity_map_names(seconds);
@@ -363,7 +363,7 @@ impl StructureBuilder<'_> {
 
     /// Returns the rules that run after DNAT to record session affinity.
     fn settle_rules(&self) -> Vec<String> {
-        let mut rules = vec![format!("ct mark & {SERVICE_FLOW_MARK:#010x} == 0x00000000 return")];
+        let mut rules = vec![format!("ct mark & {OWN_FLOW_MARK:#010x} == 0x00000000 return")];
         for seconds in &self.required.affinities {
             let sticky = format!(
                 "ct status dnat meta priority & fff0:0 != none meta priority & f:ffff == @{}",

@@ -10,8 +10,7 @@ use crate::kernel::catalog::{BRIDGE_FORWARD_CHAIN, BRIDGE_PREROUTING_CHAIN};
 use crate::kernel::keeper::{Chain, Jump, Position};
 use crate::kernel::network::{RoutingRule, RuleAction, RuleSelector};
 use crate::plan::Family;
-use crate::plan::host::SERVICE_FLOW_MARK;
-use crate::plan::iptables::rule::service_flow_match;
+use crate::plan::host::{OWN_FLOW_MARK, SERVICE_FLOW_MARK};
 
 /// The packet mark of a reply, next to those that select virtual servers. A whole byte, so that no other program's
 /// packets have it by chance.
@@ -41,14 +40,16 @@ pub fn plan(family: Family, bridges: &[Bridge], has_br_netfilter: bool) -> Optio
     for Bridge { name, rerouted, guarded, .. } in bridges {
         // Mark the replies of masqueraded Service connections.
         if rerouted.contains(&family) {
-            let reply = format!("-m conntrack --ctstate SNAT --ctdir REPLY {}", service_flow_match());
+            let reply = format!(
+                "-m conntrack --ctstate SNAT --ctdir REPLY -m connmark --mark {SERVICE_FLOW_MARK:#x}/{SERVICE_FLOW_MARK:#x}"
+            );
             prerouting.push(format!("-i {name} {reply} -j MARK --set-xmark {MARK:#x}/{MASK:#x}"));
         }
         // Drop packets that are routed rather than bridged, unless their connection is established or a Service's.
         if guarded.contains(&family) && has_br_netfilter {
             forward.push(format!(
                 "-i {name} -o {name} -m physdev ! --physdev-is-bridged -m conntrack ! --ctstate RELATED,ESTABLISHED \
-                 -m connmark ! --mark {SERVICE_FLOW_MARK:#x}/{SERVICE_FLOW_MARK:#x} -j DROP"
+                 -m connmark ! --mark {OWN_FLOW_MARK:#x}/{OWN_FLOW_MARK:#x} -j DROP"
             ));
         }
     }

@@ -19,9 +19,10 @@
 
 use crate::host::bridges::Frontend;
 use crate::host::bridges::select::Bridge;
-use crate::kernel::keeper::{Set, Table, TableChain, match_family, match_service_flow};
+use crate::kernel::keeper::{Set, Table, TableChain, match_bits, match_family, match_service_flow};
 use crate::packet::{Mac, format_mac};
 use crate::plan::Family;
+use crate::plan::host::OWN_FLOW_MARK;
 use crate::plan::nftables::set::family_name;
 use std::collections::BTreeSet;
 
@@ -185,7 +186,8 @@ fn guard_chain(bridges: &[Bridge]) -> Option<TableChain> {
     if bridges.iter().all(|bridge| bridge.guarded.is_empty()) {
         return None;
     }
-    let mut rules = vec!["ct state established,related accept".to_owned(), format!("{} accept", match_service_flow())];
+    let mut rules =
+        vec!["ct state established,related accept".to_owned(), format!("{} accept", match_bits(OWN_FLOW_MARK))];
     for Bridge { index, guarded, .. } in bridges {
         for family in guarded {
             // Bridged frames pass this hook too. A routed packet still has the header of the frame that brought it,

@@ -4,7 +4,7 @@
 
 use crate::kernel::catalog::DNS_CHAINS;
 use crate::kernel::keeper::{Chain, Jump, Position, Table, TableChain};
-use crate::plan::host::{DNS_CHAIN, SERVICE_FLOW_MARK};
+use crate::plan::host::{ADMITTED_FLOW_MARK, DNS_CHAIN};
 use crate::plan::iptables::rule::service_flow_target;
 use fairlead_server_dns::{NODE_LOCAL_ADDRESS, NODE_LOCAL_PORT};
 use std::net::{IpAddr, SocketAddr};
@@ -21,7 +21,7 @@ const NAT_PRIORITY: i32 = -110;
 /// Returns the table of nftables mode, in the `ip` family. Containers' queries pass prerouting, and the host's output.
 pub fn table() -> Table {
     let port = FRONTEND.port();
-    let actions = format!("ct mark set ct mark | {SERVICE_FLOW_MARK:#x} dnat to {LISTENER}");
+    let actions = format!("ct mark set ct mark | {ADMITTED_FLOW_MARK:#x} dnat to {LISTENER}");
     let rules = PROTOCOLS.map(|protocol| format!("ip daddr {NODE_LOCAL_ADDRESS} {protocol} dport {port} {actions}"));
     let chain = |hook| TableChain::base(hook, &format!("nat hook {hook}"), NAT_PRIORITY, rules.to_vec());
     Table { sets: Vec::new(), chains: vec![chain("prerouting"), chain("output")] }
@@ -53,9 +53,9 @@ mod tests {
     const LISTED: &str = "-P OUTPUT ACCEPT
 -A OUTPUT -d 169.254.74.53/32 -j FAIRLEAD-DNS
 -N FAIRLEAD-DNS
--A FAIRLEAD-DNS -p udp -m udp --dport 53 -j CONNMARK --set-xmark 0x1000/0x1000
+-A FAIRLEAD-DNS -p udp -m udp --dport 53 -j CONNMARK --set-xmark 0x8001000/0x8001000
 -A FAIRLEAD-DNS -p udp -m udp --dport 53 -j DNAT --to-destination 169.254.74.53:7454
--A FAIRLEAD-DNS -p tcp -m tcp --dport 53 -j CONNMARK --set-xmark 0x1000/0x1000
+-A FAIRLEAD-DNS -p tcp -m tcp --dport 53 -j CONNMARK --set-xmark 0x8001000/0x8001000
 -A FAIRLEAD-DNS -p tcp -m tcp --dport 53 -j DNAT --to-destination 169.254.74.53:7454
 ";
     const JUMP: &str = "-d 169.254.74.53/32 -j FAIRLEAD-DNS";

@@ -5,8 +5,7 @@
 
 use crate::kernel::catalog::ACCEPT_CHAINS;
 use crate::kernel::keeper::{Chain, Jump, Listing, Position, restore_input};
-use crate::plan::host::ACCEPT_CHAIN;
-use crate::plan::iptables::rule::service_flow_match;
+use crate::plan::host::{ACCEPT_CHAIN, ADMITTED_FLOW_MARK, SERVICE_FLOW_MARK};
 use fairlead_proto::model::pod_network::BRIDGE;
 
 /// The built-in chains that can jump to the accept chain.
@@ -54,7 +53,12 @@ pub(super) fn chain(listing: &Listing, wanted: &[&str], chain_prefix: &str, more
     if jumps.is_empty() {
         return None;
     }
-    let mut rules = vec![format!("{} -j ACCEPT", service_flow_match())];
+    let has_bits = |bits: u32| format!("-m connmark --mark {bits:#x}/{bits:#x}");
+    let mut rules = vec![
+        format!("{} -j ACCEPT", has_bits(ADMITTED_FLOW_MARK)),
+        // Connections that are older than an upgrade from 0.3.0. A foreign one has passed the firewall already.
+        format!("{} -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT", has_bits(SERVICE_FLOW_MARK)),
+    ];
     rules.extend(more_rules);
     Some(Chain { name: ACCEPT_CHAIN, rules, jumps })
 }
@@ -63,7 +67,10 @@ pub(super) fn chain(listing: &Listing, wanted: &[&str], chain_prefix: &str, more
 mod tests {
     use super::*;
 
-    const CHAIN: &str = "-N FAIRLEAD-ACCEPT\n-A FAIRLEAD-ACCEPT -m connmark --mark 0x1000/0x1000 -j ACCEPT\n";
+    const CHAIN: &str = "-N FAIRLEAD-ACCEPT
+-A FAIRLEAD-ACCEPT -m connmark --mark 0x8001000/0x8001000 -j ACCEPT
+-A FAIRLEAD-ACCEPT -m connmark --mark 0x1000/0x1000 -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT
+";
 
     fn changes(listed: &str, wanted: &[&str]) -> Vec<String> {
         let text = plan(listed, wanted, "KUBE");
@@ -77,10 +84,8 @@ mod tests {
 
     #[test]
     fn adds_jump_once_for_drop_policy() {
-        assert_eq!(
-            changes("-P INPUT ACCEPT\n-P FORWARD DROP\n", &BUILT_IN),
-            ["-A FAIRLEAD-ACCEPT -m connmark --mark 0x1000/0x1000 -j ACCEPT", "-I FORWARD -j FAIRLEAD-ACCEPT"]
-        );
+        let expected: Vec<&str> = CHAIN.lines().skip(1).chain(["-I FORWARD -j FAIRLEAD-ACCEPT"]).collect();
+        assert_eq!(changes("-P INPUT ACCEPT\n-P FORWARD DROP\n", &BUILT_IN), expected);
         let done = format!("-P FORWARD DROP\n-A FORWARD -j KUBE-FORWARD\n-A FORWARD -j FAIRLEAD-ACCEPT\n{CHAIN}");
         assert_eq!(plan(&done, &BUILT_IN, "KUBE"), "");
     }

@@ -14,11 +14,14 @@ pub(super) struct AcceptChains {
     options: Options,
     /// By the name of the program that manages the table.
     keepers: BTreeMap<String, ChainKeeper>,
+    /// Until this run has programmed the data plane, that of an earlier version may mark connections in its own way. A
+    /// chain that exists then keeps its rules.
+    pub is_data_plane_current: bool,
 }
 
 impl AcceptChains {
     pub fn new(options: Options) -> Self {
-        Self { options, keepers: BTreeMap::new() }
+        Self { options, keepers: BTreeMap::new(), is_data_plane_current: false }
     }
 
     /// Returns the first error. One failure does not keep the other tables from being updated. Blocks.
@@ -43,7 +46,14 @@ impl AcceptChains {
 
         let has_ipv6_pods = table.family == Family::V6 && nix::net::if_::if_nametoindex(BRIDGE).is_ok();
         let more_rules = if has_ipv6_pods { accept::ipv6_bridge_rules(&listing) } else { Vec::new() };
-        let chain = accept::chain(&listing, opened, &self.options.chain_prefix, more_rules);
+        let mut chain = accept::chain(&listing, opened, &self.options.chain_prefix, more_rules);
+        let installed_rules = listing.rules(ACCEPT_CHAIN);
+        if let Some(chain) = &mut chain
+            && !self.is_data_plane_current
+            && !installed_rules.is_empty()
+        {
+            chain.rules = installed_rules.into_iter().map(str::to_owned).collect();
+        }
         let has_changed = keeper.sync_from(listing, chain.as_slice())?;
         if has_changed {
             tracing::info!(program, chain = ACCEPT_CHAIN, "updated the host's firewall");

@@ -12,7 +12,7 @@ pub(super) mod programs;
 use crate::host::Options;
 use crate::host::conditions::{self, FIREWALL, Reporter};
 use crate::host::usage::Usage;
-use crate::kernel::linux::{NftablesWatch, in_namespace, spawn_in_namespace};
+use crate::kernel::linux::{ConntrackSocket, NftablesWatch, in_namespace, spawn_in_namespace};
 use crate::kernel::time_budget::TimeBudget;
 use crate::kernel::{KernelError, catalog, keeper};
 use crate::last_error::LastError;
@@ -78,6 +78,7 @@ impl Firewall {
         let work = async {
             // The kernel takes longer to install the first rules while anything listens for changes.
             if input.wait_for(|(_, context)| context.is_some()).await.is_ok() {
+                self.retire_former_mark().await;
                 let changes = watch::Sender::new(());
                 tokio::join!(self.accept_chain_loop(&changes), self.check_loop(input, changes.subscribe()));
             }
@@ -85,6 +86,15 @@ impl Firewall {
         cancel.run_until_cancelled(work).await;
         // The work also ends if the input closes, but the task must last until it is cancelled.
         cancel.cancelled().await;
+    }
+
+    /// Ends the time in which new connections may have the mark of an earlier version.
+    async fn retire_former_mark(&self) {
+        self.accept_chains.locked().is_data_plane_current = true;
+        let deleted = self.in_namespace(|| ConntrackSocket::open()?.delete_one_way_flows_with_former_mark()).await;
+        if let Err(error) = deleted.flatten() {
+            tracing::debug!(%error, "cannot look for flows that an earlier version has marked");
+        }
     }
 
     /// Syncs the accept chain after each foreign change, and then signals `changes`.

@@ -60,7 +60,7 @@ pub struct Packet {
     pub out_interface: Option<String>,
     /// False for the first packet of a connection (state NEW, SYN), true for a later one.
     pub established: bool,
-    /// Whether the conntrack status DNAT and the conntrack mark bit 0x1000 are both set. Otherwise both are clear,
+    /// Whether the conntrack status DNAT and Fairlead's conntrack mark are both set. Otherwise both are clear,
     /// except that the pod network's connections always have the mark.
     pub translated: bool,
 }

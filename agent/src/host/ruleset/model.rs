@@ -9,8 +9,8 @@ use ipnet::IpNet;
 pub const CONNTRACK_PRIORITY: i64 = -200;
 /// The hook priority of DNAT. The priority of a NAT chain only orders it among the other NAT chains.
 pub const DNAT_PRIORITY: i64 = -100;
-/// The bit of the conntrack mark on connections that Fairlead translated.
-pub const TRANSLATED_MARK: u128 = 0x1000;
+/// The bits of the conntrack mark on connections that Fairlead translated.
+pub const TRANSLATED_MARK: u128 = crate::plan::host::ADMITTED_FLOW_MARK as u128;
 
 pub const STATE_ESTABLISHED: u128 = 2;
 pub const STATE_NEW: u128 = 8;

@@ -151,7 +151,10 @@ fn native_nftables_rules_are_named_and_fixed_with_nft() {
     assert_eq!(blocker.rule, "rule 5 of chain input in nftables table inet filter (reject)");
     assert_eq!(blocker.fix, "nft insert rule inet filter input tcp dport 8080 accept");
     let insert = "nft insert rule inet filter forward";
-    assert_eq!(fix(&native, Hook::Forward, &forwarded(true)), format!("{insert} ct mark and 0x1000 == 0x1000 accept"));
+    assert_eq!(
+        fix(&native, Hook::Forward, &forwarded(true)),
+        format!("{insert} ct mark and 0x8001000 == 0x8001000 accept")
+    );
     let later = Packet { established: true, ..forwarded(false) };
     assert_eq!(fix(&native, Hook::Forward, &later), format!("{insert} ct state established,related accept"));
     // Allowed by a set, by a range, perhaps by a named set, perhaps within a rate limit; allowed only for UDP.
@@ -170,7 +173,7 @@ fn only_the_accept_chain_of_fairlead_is_evaluated() {
     let docker = iptables(&DOCKER.replace("-A FORWARD -j DOCKER-USER", chains));
     assert_eq!(docker.blocker(Hook::Forward, &forwarded(true)), None);
     assert!(docker.blocker(Hook::Forward, &forwarded(false)).is_some());
-    let expected = "iptables -I FORWARD -m connmark --mark 0x1000/0x1000 -j ACCEPT";
+    let expected = "iptables -I FORWARD -m connmark --mark 0x8001000/0x8001000 -j ACCEPT";
     assert_eq!(fix(&iptables(DOCKER), Hook::Forward, &forwarded(true)), expected);
     for (chain, blocked) in [("KUBE-X", false), ("FAIRLEAD-X", false), ("OURS-X", false), ("OURSELVES", true)] {
         let rules = format!(":{chain} - [0:0]\n-A INPUT -j {chain}\n-A {chain} -j DROP");

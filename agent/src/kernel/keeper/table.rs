@@ -116,9 +116,15 @@ impl TableChain {
     }
 }
 
-/// Matches the packets of Service connections.
+/// Matches the packets of Service connections, including those that version 0.3.0 has marked. It may match those of
+/// other programs too, so it must not let a packet pass.
 pub(crate) fn match_service_flow() -> String {
-    format!("ct mark & {SERVICE_FLOW_MARK:#x} == {SERVICE_FLOW_MARK:#x}")
+    match_bits(SERVICE_FLOW_MARK)
+}
+
+/// Matches the connections whose conntrack mark has all these bits.
+pub(crate) fn match_bits(bits: u32) -> String {
+    format!("ct mark & {bits:#x} == {bits:#x}")
 }
 
 /// Matches the packets of one family in an `inet` table.

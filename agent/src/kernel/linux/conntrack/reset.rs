@@ -19,7 +19,7 @@ use crate::kernel::linux::wire::{
 use crate::packet::tcp::{self, ACK, SYN};
 use crate::plan::Family;
 use crate::plan::flows::{Flow, FlowSelector};
-use crate::plan::host::SERVICE_FLOW_MARK;
+use crate::plan::host::ADMITTED_FLOW_MARK;
 use crate::plan::service::Protocol;
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use socket2::{Domain, Socket, Type};
@@ -159,7 +159,7 @@ impl End {
             put_tuple(out, TUPLE_REPLY, &tcp_tuple(self.tuple.to, self.tuple.from));
             put_attribute(out, TIMEOUT, &TIMEOUT_SECONDS.to_be_bytes());
             // Firewalls and uplink routes treat these segments as those of an established Service connection.
-            put_attribute(out, MARK, &SERVICE_FLOW_MARK.to_be_bytes());
+            put_attribute(out, MARK, &ADMITTED_FLOW_MARK.to_be_bytes());
             put_attribute(out, STATUS, &(CONFIRMED | SEEN_REPLY).to_be_bytes());
             put_nested(out, PROTOCOL_STATE, |out| {
                 put_nested(out, TCP, |out| {

@@ -46,6 +46,21 @@ impl ConntrackSocket {
         families.into_iter().map(delete_in).sum()
     }
 
+    /// Deletes the UDP flows without a reply that version 0.3.0 has marked. Their next packet gets today's mark. Such a
+    /// flow never counts as established, so a firewall would otherwise drop it for as long as its sender continues.
+    pub(crate) fn delete_one_way_flows_with_former_mark(&mut self) -> io::Result<()> {
+        if self.0.count()? == 0 {
+            return Ok(());
+        }
+        for family in Family::ALL {
+            self.0.delete_where(family, Filter::udp(), |mut entries, delete| {
+                entries.retain(|entry| entry.is_one_way_with_former_mark);
+                delete(&entries)
+            })?;
+        }
+        Ok(())
+    }
+
     /// Calls `visit` for each TCP connection to a Service that is pending, open or recently closed.
     pub(crate) fn visit_service_connections(
         &mut self,

@@ -14,7 +14,7 @@ use crate::kernel::linux::wire::{
 };
 use crate::plan::Family;
 use crate::plan::flows::{Flow, FlowSelector, ReplySource};
-use crate::plan::host::SERVICE_FLOW_MARK;
+use crate::plan::host::{ADMITTED_FLOW_MARK, SERVICE_FLOW_MARK};
 use crate::plan::service::Protocol;
 use netlink_sys::{Socket, SocketAddr as NetlinkAddress, protocols::NETLINK_NETFILTER};
 use nix::errno::Errno;
@@ -104,6 +104,8 @@ pub(super) struct Entry<'a> {
     pub(super) is_open: bool,
     /// Whether a Service's rules have marked the flow.
     pub(super) is_service_flow: bool,
+    /// Whether it has only the bit that version 0.3.0 set, and has had no reply.
+    pub(super) is_one_way_with_former_mark: bool,
     /// The original source.
     pub(super) source: SocketAddr,
     /// The destination of replies. It differs from `source` if the flow is masqueraded.
@@ -124,6 +126,10 @@ pub(super) struct Filter {
 }
 
 impl Filter {
+    pub(super) fn udp() -> Self {
+        Self { protocol: Some(Protocol::Udp), ..Self::default() }
+    }
+
     /// Returns the narrowest filter that matches all of `flows`, which should not be empty.
     pub(super) fn common<'a>(flows: impl Iterator<Item = &'a FlowSelector>) -> Self {
         let filter_for = |flows: &FlowSelector| {
@@ -423,6 +429,7 @@ fn parse_entry(body: &[u8], family: Family) -> Option<Entry<'_>> {
         is_assured: status & ASSURED != 0,
         is_open: state.is_some_and(|state| OPEN.contains(&state)),
         is_service_flow: mark & SERVICE_FLOW_MARK != 0,
+        is_one_way_with_former_mark: mark & ADMITTED_FLOW_MARK == SERVICE_FLOW_MARK && status & SEEN_REPLY == 0,
         source: parse_tuple_end(tuple, family, true)?,
         reply_destination: parse_tuple_end(reply?, family, false)?,
         tuple,
