@@ -30,11 +30,23 @@ pub(super) const AGENT_RESPONSIVE: &str = "AgentResponsive";
 pub(crate) const ADDRESSES_STABLE: &str = "AddressesStable";
 /// The type of the condition of LoadBalancer addresses whose network no node reaches.
 pub(crate) const ADDRESS_LINKS: &str = "AddressLinksUp";
+/// The type of the condition of a container engine that the agent may not ask.
+pub(crate) const CONTAINERS_DISCOVERED: &str = "ContainersDiscovered";
+/// The type of the condition of a container whose name hides a Service.
+pub(crate) const SERVICE_NAMES_VISIBLE: &str = "ServiceNamesVisible";
 
 /// Whether the host has been examined. Some conditions do not count, because they are known before the first sync.
 #[must_use]
 pub fn is_examined(report: &HostReport) -> bool {
-    let early = [NODE_LOCAL_DNS, SERVICE_PATH, ADDRESSES_STABLE, ADDRESS_LINKS, pod_network::CONDITION];
+    let early = [
+        NODE_LOCAL_DNS,
+        SERVICE_PATH,
+        ADDRESSES_STABLE,
+        ADDRESS_LINKS,
+        pod_network::CONDITION,
+        CONTAINERS_DISCOVERED,
+        SERVICE_NAMES_VISIBLE,
+    ];
     report.conditions.iter().any(|condition| !early.contains(&&*condition.r#type))
 }
 
@@ -71,6 +83,14 @@ impl Reporter {
     pub(crate) fn set_blocked_only_internally(&self, services: BTreeSet<String>) {
         if *self.blocked_only_internally.borrow() != services {
             self.blocked_only_internally.send_replace(services);
+        }
+    }
+
+    /// Sets a condition of the type `name`, or removes it if there is none.
+    pub(crate) fn set_or_remove(&self, name: &str, condition: Option<HostCondition>) {
+        match condition {
+            Some(condition) => self.set_conditions(vec![condition]),
+            None => self.remove_condition(name),
         }
     }
 

@@ -25,6 +25,7 @@ use crate::sync::local_diagnosis;
 use crate::sync::{Greeting, SyncClient, new_run_id};
 use crate::view::shared::{ClusterFacts, SharedView};
 use crate::view::store::{SavedState, ViewStore};
+use crate::workload::containers::link::EngineLink;
 use crate::workload::systemd::Bus;
 use crate::{reset, shutdown};
 use fairlead_proto::tasks::Tasks;
@@ -120,6 +121,7 @@ impl Startup {
             _ => Host::start(host_options, &config.servers, node_ip, &mut tasks, &cancel).await?,
         };
         tasks.spawn_infallible("hangs", host::hangs::report(host.reporter(), cancel.clone()));
+        let engines = EngineLink::default();
         pod_network::start(&config, &options, &shared, &host, &inventory, &mut tasks, &cancel).await;
         shared.set_dns_address(dns.listener);
         if let Some(address) = dns.node_local {
@@ -135,11 +137,11 @@ impl Startup {
         let sync =
             SyncClient::from_parts(greeting, certificate.clone(), shared.clone(), dataplane, store, loaded.cluster)
                 .with_status(status.clone())
-                .with_host(host.node_ip.clone(), host.report)
+                .with_host(host.node_ip.clone(), host.report.clone())
                 .with_other_node_ip(other_node_ip.subscribe())
                 .with_failover(failover);
         let (sync, local_workloads, probe_link) =
-            workloads::start(sync, &config, &shared, host.published, &mut tasks, &cancel)?;
+            workloads::start(sync, &config, &shared, &host, engines, &mut tasks, &cancel)?;
         let diagnosis = local_diagnosis::serve(config.state_dir.clone(), sync.local_diagnostics(), cancel.clone());
         tasks.spawn_infallible("local diagnosis", diagnosis);
         let bus = config.workloads.as_ref().map_or(Bus::Off, |settings| settings.systemd.clone());

@@ -2,13 +2,15 @@
 
 use crate::config::Config;
 use crate::error::AgentError;
-use crate::host::PublishedBySource;
+use crate::host::Host;
 use crate::sync::SyncClient;
 use crate::view::shared::SharedView;
+use crate::workload::containers::link::EngineLink;
+use crate::workload::containers::permission;
 use crate::workload::hold::{self, HoldContext};
 use crate::workload::probe_link::ProbeLink;
 use crate::workload::report::WorkloadReporter;
-use crate::workload::{LocalWorkloadsReceiver, WorkloadContext, WorkloadController};
+use crate::workload::{ContainerHost, LocalWorkloadsReceiver, WorkloadContext, WorkloadController};
 use fairlead_proto::tasks::Tasks;
 use std::sync::Arc;
 use tokio::sync::watch;
@@ -20,13 +22,15 @@ pub(super) fn start(
     sync: SyncClient,
     config: &Config,
     shared: &Arc<SharedView>,
-    published: watch::Sender<PublishedBySource>,
+    host: &Host,
+    engines: EngineLink,
     tasks: &mut Tasks,
     cancel: &CancellationToken,
 ) -> Result<(SyncClient, LocalWorkloadsReceiver, Option<ProbeLink>), AgentError> {
     let Some(settings) = config.workloads.clone() else {
         // Without discovery, the workloads are known from the start: there are none.
         let (_, no_workloads) = watch::channel(Some(Arc::default()));
+        engines.has_scanned.send_replace(true);
         return Ok((sync, no_workloads, None));
     };
     // `None` until the workloads have been discovered.
@@ -41,12 +45,20 @@ pub(super) fn start(
         channel: channel_rx,
         locals,
         report: report.clone(),
-        published,
+        published: host.published.clone(),
     };
     let workloads = WorkloadController::new(settings, context).map_err(AgentError::Config)?;
+    let container_host = host.controller.as_ref().map(|controller| ContainerHost {
+        namespace: config.netns.clone(),
+        state_dir: config.state_dir.clone(),
+        network: controller.subscribe_network(),
+    });
+    let workloads = workloads.with_engines(engines.clone(), container_host);
+    let report_denials = permission::report(engines.inventories.subscribe(), host.reporter());
+    let until_cancelled = cancel.clone().run_until_cancelled_owned(report_denials);
+    tasks.spawn_infallible("engine permissions", async move { until_cancelled.await.unwrap_or(()) });
     let socket = config.state_dir.join(hold::SOCKET);
     let aliases = workloads.aliases();
-    let engines = workloads.engine_link();
     tasks.spawn_infallible("hold", hold::serve_with_sources(socket, hold_context, aliases, engines, cancel.clone()));
     let probe_link = workloads.probe_link();
     tasks.spawn_infallible("workload", workloads.run(cancel.clone()));

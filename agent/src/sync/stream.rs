@@ -12,7 +12,8 @@ use fairlead_proto::tls::{SERVER_NAME, Transport};
 use fairlead_proto::v1::agent_message::Kind;
 use fairlead_proto::v1::node_sync_client::NodeSyncClient;
 use fairlead_proto::v1::{
-    FailoverSupport, Heartbeat, Hello, HostReport, NodeDelta, PodStatusReport, ServerMessage, Welcome, server_message,
+    FailoverSupport, Heartbeat, Hello, HostConditionState, HostReport, NodeDelta, PodStatusReport, ServerMessage,
+    Welcome, server_message,
 };
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -253,11 +254,13 @@ impl SyncClient {
         let host_checks = self.failover.silent_hosts.is_some();
         let failover = (self.failover.support.as_mut())
             .map(|support| FailoverSupport { host_checks, ..support.borrow_and_update().clone() });
-        let report = HostReport { failover, ..self.host.borrow_and_update().clone() };
+        let mut report = HostReport { failover, ..self.host.borrow_and_update().clone() };
         if !is_examined(&report) {
             // Until the host has been examined, the servers keep the last run's report.
             return Ok(());
         }
+        // The servers keep only the first conditions of a long report.
+        report.conditions.sort_by_key(|condition| condition.state() == HostConditionState::Ok);
         sender.send(Kind::Host(report)).await
     }
 

@@ -251,6 +251,8 @@ pub struct DesiredPods {
     unknown: BTreeSet<(Source, String)>,
     alive: BTreeMap<Source, BTreeSet<String>>,
     unreadable_scopes: BTreeSet<(Source, String)>,
+    /// The containers that are gone although their engine has not said so.
+    departed: BTreeSet<(Source, String)>,
     probe_extensions: BTreeMap<NamespacedName, Vec<ProbeExtension>>,
     /// Set at the first workload beyond [`MAX_WORKLOADS`], which is the only one to be reported.
     is_over_limit: bool,
@@ -262,7 +264,9 @@ impl DesiredPods {
     pub fn absence_reason(&self, source: Source, origin: &str) -> AbsenceReason {
         let key = (source, origin.to_owned());
         let scope = (source, sockets::scope_of(origin).to_owned());
-        if self.unreadable.contains_key(&source) || self.unreadable_scopes.contains(&scope) {
+        if self.departed.contains(&key) {
+            AbsenceReason::Dead
+        } else if self.unreadable.contains_key(&source) || self.unreadable_scopes.contains(&scope) {
             AbsenceReason::Unknown
         } else if self.alive.get(&source).is_some_and(|alive| !alive.contains(origin)) {
             // The origin is not running, so it does not matter whether its declaration is invalid.
@@ -272,6 +276,14 @@ impl DesiredPods {
         } else {
             AbsenceReason::TakenOut
         }
+    }
+
+    /// Treats the containers with these origins as stopped.
+    pub(super) fn mark_departed(&mut self, origins: &BTreeSet<(Source, String)>) {
+        for pod in self.pods.values_mut().filter(|pod| origins.contains(&(pod.source, pod.origin.clone()))) {
+            pod.state = WorkloadState::Stopped;
+        }
+        self.departed.clone_from(origins);
     }
 
     /// Returns the fields of a pod's probes that stay on this host.

@@ -8,19 +8,18 @@
 use crate::disk_worker::DiskWorker;
 use crate::workload::ScanResult;
 use crate::workload::desired::{SourceSnapshot, Workload, WorkloadState};
+use crate::workload::directory_watch::DirectoryWatch;
 use crate::workload::spec::{self, WorkloadSpec};
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::tasks::output_or_log;
-use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify, InotifyEvent};
+use nix::sys::inotify::{AddWatchFlags, InotifyEvent};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata, OpenOptions};
 use std::io::{self, Read as _};
-use std::os::fd::{AsFd as _, AsRawFd, RawFd};
 use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
-use tokio::io::unix::AsyncFd;
 use tokio::sync::mpsc;
 
 /// Maximum size of a manifest file.
@@ -101,18 +100,22 @@ enum FileCheck {
     Unreadable(Option<FileStamp>, String),
 }
 
+/// Returns an ID that changes at every boot; empty if it cannot be read.
+pub(super) fn boot_id() -> String {
+    match fs::read_to_string(BOOT_ID_PATH) {
+        Ok(text) => text.trim().to_owned(),
+        Err(error) => {
+            tracing::warn!(%error, "failed to read the boot ID; a reboot will not count as a restart of workloads");
+            String::new()
+        }
+    }
+}
+
 impl DirectoryScanner {
     /// Creates a scanner for `dir`.
     #[must_use]
     pub fn new(dir: PathBuf) -> Self {
-        let boot_id = match fs::read_to_string(BOOT_ID_PATH) {
-            Ok(text) => text.trim().to_owned(),
-            Err(error) => {
-                tracing::warn!(%error, "failed to read the boot ID; a reboot will not count as a restart of workloads");
-                String::new()
-            }
-        };
-        Self { disk: reader_of(&dir), dir, boot_id, cache: BTreeMap::new(), is_readable: false }
+        Self { disk: reader_of(&dir), dir, boot_id: boot_id(), cache: BTreeMap::new(), is_readable: false }
     }
 
     /// Scans the directory and rereads the files that changed. `complete` names the files whose writer is known to have
@@ -287,57 +290,20 @@ fn read_file(path: &Path) -> io::Result<Vec<u8>> {
     Ok(bytes)
 }
 
-/// Wraps [`Inotify`] to implement [`AsRawFd`], which [`AsyncFd`] requires.
-struct InotifyFd(Inotify);
-
-impl AsRawFd for InotifyFd {
-    fn as_raw_fd(&self) -> RawFd {
-        self.0.as_fd().as_raw_fd()
-    }
+/// Returns the changes that start a scan.
+fn watched_changes() -> AddWatchFlags {
+    AddWatchFlags::IN_CLOSE_WRITE
+        | AddWatchFlags::IN_MOVED_TO
+        | AddWatchFlags::IN_MOVED_FROM
+        | AddWatchFlags::IN_CREATE
+        | AddWatchFlags::IN_DELETE
+        | AddWatchFlags::IN_ATTRIB
+        | AddWatchFlags::IN_DELETE_SELF
+        | AddWatchFlags::IN_MOVE_SELF
+        | AddWatchFlags::IN_ONLYDIR
 }
 
-/// Watches a directory with inotify.
-struct DirectoryWatcher {
-    inotify: AsyncFd<InotifyFd>,
-}
-
-impl DirectoryWatcher {
-    #[allow(
-        deprecated,
-        reason = "the replacement is an unsafe fn; the wrapper owns its descriptor and never replaces it"
-    )]
-    fn new() -> io::Result<Self> {
-        let inotify = Inotify::init(InitFlags::IN_NONBLOCK | InitFlags::IN_CLOEXEC)?;
-        Ok(Self { inotify: AsyncFd::new(InotifyFd(inotify))? })
-    }
-
-    /// Watches the directory that is now at `dir`. Does nothing if it is already watched.
-    fn add_watch(&self, dir: &Path) -> io::Result<()> {
-        let flags = AddWatchFlags::IN_CLOSE_WRITE
-            | AddWatchFlags::IN_MOVED_TO
-            | AddWatchFlags::IN_MOVED_FROM
-            | AddWatchFlags::IN_CREATE
-            | AddWatchFlags::IN_DELETE
-            | AddWatchFlags::IN_ATTRIB
-            | AddWatchFlags::IN_DELETE_SELF
-            | AddWatchFlags::IN_MOVE_SELF
-            | AddWatchFlags::IN_ONLYDIR;
-        self.inotify.get_ref().0.add_watch(dir, flags)?;
-        Ok(())
-    }
-
-    /// Waits for events, and returns the names of the files that were closed after writing or renamed into place.
-    async fn changed(&self) -> io::Result<BTreeSet<String>> {
-        loop {
-            let mut ready = self.inotify.readable().await?;
-            match ready.try_io(|inotify| Ok(inotify.get_ref().0.read_events()?)) {
-                Ok(events) => return Ok(completed_files(&events?)),
-                Err(_would_block) => {}
-            }
-        }
-    }
-}
-
+/// Returns the files whose writers have finished.
 fn completed_files(events: &[InotifyEvent]) -> BTreeSet<String> {
     let completion_flags = AddWatchFlags::IN_CLOSE_WRITE | AddWatchFlags::IN_MOVED_TO;
     let names =
@@ -347,7 +313,7 @@ fn completed_files(events: &[InotifyEvent]) -> BTreeSet<String> {
 
 /// Scans `dir` and sends the results until the receiver is dropped.
 pub async fn run(dir: PathBuf, scan_sender: mpsc::Sender<ScanResult>) {
-    let (watcher, disk) = (DirectoryWatcher::new().map(Arc::new), reader_of(&dir));
+    let (watcher, disk) = (DirectoryWatch::open().map(Arc::new), reader_of(&dir));
     if let Err(error) = &watcher {
         tracing::warn!(%error, "inotify is unavailable; polling workload files every {} s", SCAN_INTERVAL.as_secs());
     }
@@ -358,7 +324,7 @@ pub async fn run(dir: PathBuf, scan_sender: mpsc::Sender<ScanResult>) {
         // Add the watch before scanning, so that no change is missed.
         if let Ok(watcher) = &watcher {
             let (watcher, dir) = (watcher.clone(), dir.clone());
-            match disk.run_async(move || watcher.add_watch(&dir)).await {
+            match disk.run_async(move || watcher.add(&dir, watched_changes())).await {
                 Some(Ok(())) => is_watch_failure_logged = false,
                 Some(Err(error)) if error.kind() != io::ErrorKind::NotFound && !is_watch_failure_logged => {
                     tracing::warn!(%error, "failed to watch workload files; polling every {} s", SCAN_INTERVAL.as_secs());
@@ -387,7 +353,7 @@ pub async fn run(dir: PathBuf, scan_sender: mpsc::Sender<ScanResult>) {
         let wait = rescan_after.unwrap_or(SCAN_INTERVAL);
         let changed = async {
             match &watcher {
-                Ok(watcher) => watcher.changed().await,
+                Ok(watcher) => watcher.events().await,
                 Err(_) => std::future::pending().await,
             }
         };
@@ -396,7 +362,7 @@ pub async fn run(dir: PathBuf, scan_sender: mpsc::Sender<ScanResult>) {
             () = tokio::time::sleep(wait) => {}
             changed = changed => {
                 // Without the events, the scan only has to wait for the files to settle.
-                complete = changed.unwrap_or_default();
+                complete = completed_files(&changed.unwrap_or_default());
                 tokio::time::sleep(DEBOUNCE).await;
             }
         }

@@ -10,6 +10,7 @@ mod bindings;
 pub mod container;
 pub mod containers;
 pub mod desired;
+mod directory_watch;
 pub mod exposure;
 mod files;
 pub mod hold;
@@ -30,12 +31,15 @@ mod write;
 use crate::plan::published::PublishedPort;
 use crate::view::shared::{SharedView, Subscription};
 use crate::view::subscription::Interest;
+pub(crate) use containers::departures::ContainerHost;
+use containers::departures::{DepartureWatch, Departures};
 use containers::link::EngineLink;
 use desired::{DesiredPods, SourceSnapshot, SourceState, SourceStates, UNREADABLE_GRACE_MS, UnitStatus, WorkloadState};
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::tasks::output_or_log;
 use fairlead_proto::v1::Pod;
 use fairlead_proto::view::NamespacedName;
+use futures::future::OptionFuture;
 use local::LocalWorkloads;
 use pod_tracker::{PodTracker, copy_pods};
 use probe_link::ProbeLink;
@@ -127,6 +131,11 @@ pub struct WorkloadController {
     referenced_units: watch::Sender<BTreeSet<String>>,
     aliases: watch::Sender<Aliases>,
     engine_link: EngineLink,
+    /// `None` if the agent does not look at its host's network.
+    container_host: Option<ContainerHost>,
+    departures: Departures,
+    /// The published ports as the engines have reported them, including those of departed containers.
+    reported_ports: BTreeMap<Source, Vec<PublishedPort>>,
     probe_link: ProbeLink,
     sources: SourceStates,
     desired: DesiredPods,
@@ -158,6 +167,7 @@ impl WorkloadController {
             sources.insert(Source::Systemd, SourceState::pending(0, settings.systemd != Bus::Auto));
         }
         let engines = Engines::new(&settings.containers)?;
+        let reported_ports = context.published.borrow().clone();
         Ok(Self {
             engines,
             settings,
@@ -166,6 +176,9 @@ impl WorkloadController {
             referenced_units: watch::Sender::new(BTreeSet::new()),
             aliases: watch::Sender::default(),
             engine_link: EngineLink::default(),
+            container_host: None,
+            departures: Departures::default(),
+            reported_ports,
             probe_link: ProbeLink::default(),
             sources,
             desired: DesiredPods::default(),
@@ -184,9 +197,9 @@ impl WorkloadController {
         self.aliases.subscribe()
     }
 
-    /// Returns the link through which hold requests reach the container engines' tasks.
-    pub(crate) fn engine_link(&self) -> EngineLink {
-        self.engine_link.clone()
+    /// Sets the link through which other tasks reach those of the container engines, and the containers' host.
+    pub(crate) fn with_engines(self, engine_link: EngineLink, container_host: Option<ContainerHost>) -> Self {
+        Self { engine_link, container_host, ..self }
     }
 
     /// Returns the channels between this task and the probes.
@@ -209,9 +222,17 @@ impl WorkloadController {
             ));
         }
         for socket in self.engines.sockets() {
-            source_tasks.spawn(containers::watch_engine(socket.clone(), self.engine_link(), scan_sender.clone()));
+            let (link, bus) = (self.engine_link.clone(), self.settings.systemd.clone());
+            source_tasks.spawn(containers::watch_engine(socket.clone(), link, bus, scan_sender.clone()));
         }
         drop(scan_sender);
+        let mut departure_watch = None;
+        if let Some(host) = self.container_host.take() {
+            let sources = self.engines.sockets().map(|socket| (socket.path.clone(), socket.source)).collect();
+            let (watch, saver) = DepartureWatch::open(host, self.engine_link.clone(), sources).await;
+            departure_watch = Some(watch);
+            source_tasks.spawn(saver);
+        }
         let mut channel = self.context.channel.clone();
         let mut exec_denied = self.probe_link.exec_denied.subscribe();
         let mut wait = Duration::ZERO;
@@ -224,10 +245,17 @@ impl WorkloadController {
                     None => return,
                 },
                 () = self.relevant_pod_changed() => {}
+                Some(()) = OptionFuture::from(departure_watch.as_mut().map(DepartureWatch::changed)) => {}
                 changed = channel.changed() => if changed.is_err() { return },
                 Ok(()) = exec_denied.changed() => {}
                 Some(joined) = source_tasks.join_next() => drop(output_or_log("workload source", joined)),
                 () = tokio::time::sleep(wait) => {}
+            }
+            // This comes first, so that the scans are no older than the claims by which it judges.
+            if let Some(watch) = &mut departure_watch {
+                let departures = watch.refresh().await;
+                self.stale |= departures != self.departures;
+                self.departures = departures;
             }
             while let Ok(scan) = scans.try_recv() {
                 self.apply_scan(scan);
@@ -289,7 +317,7 @@ impl WorkloadController {
         if !self.stale && owners == self.owners && self.next_expiry_ms.is_none_or(|due| due > now) {
             return;
         }
-        self.context.published.send_if_modified(|published| self.engines.update_published(published, now));
+        self.publish_ports(now);
         self.sources.extend(sockets::ENGINES.map(|source| (source, self.engines.merged(source, now))));
         self.desired = desired::desired_pods(
             &self.sources,
@@ -297,6 +325,10 @@ impl WorkloadController {
             now,
             owners.as_ref().unwrap_or(&Owners::default()),
         );
+        self.desired.mark_departed(&self.departures.workloads);
+        if !self.engines.states().any(SourceState::is_pending) {
+            self.engine_link.has_scanned.send_if_modified(|has_scanned| !std::mem::replace(has_scanned, true));
+        }
         let sources = || self.sources.values().chain(self.engines.states());
         if !sources().any(SourceState::is_pending) {
             self.probe_link.publish(&self.desired);
@@ -305,6 +337,16 @@ impl WorkloadController {
         self.next_expiry_ms = next_expiry(sources(), now);
         self.owners = owners;
         self.stale = false;
+    }
+
+    /// Tells the data plane the published ports, except those that lead to the address of a container that is gone.
+    fn publish_ports(&mut self, now_ms: u64) {
+        self.engines.update_published(&mut self.reported_ports, now_ms);
+        let mut ports = self.reported_ports.clone();
+        for (source, ports) in &mut ports {
+            ports.retain(|port| !self.departures.addresses.contains(&(*source, port.container.ip())));
+        }
+        self.context.published.send_if_modified(|published| std::mem::replace(published, ports) != *published);
     }
 
     /// Writes the differences between the desired and current pods, and reports problems. Returns how long to wait

@@ -11,8 +11,9 @@ use std::path::PathBuf;
 
 /// The sources that are container engines.
 pub const ENGINES: [Source; 2] = [Source::Podman, Source::Docker];
+pub(super) const PODMAN_SOCKET: &str = "/run/podman/podman.sock";
 /// The default socket paths.
-const DEFAULT_SOCKETS: [&str; 2] = ["/run/podman/podman.sock", "/run/docker.sock"];
+const DEFAULT_SOCKETS: [&str; 2] = [PODMAN_SOCKET, "/run/docker.sock"];
 /// Limit on the number of sockets.
 const MAX_SOCKETS: usize = 32;
 

@@ -132,7 +132,7 @@ impl Systemd {
     /// Returns the object path of the unit with this name or alias, or `None` if systemd does not have it in memory.
     ///
     /// `LoadUnit` would find it anyway, but the signals for loading and unloading it would trigger the next scan.
-    pub(super) async fn unit_path(&self, name: &str) -> Result<Option<OwnedObjectPath>, SystemdError> {
+    pub(in crate::workload) async fn unit_path(&self, name: &str) -> Result<Option<OwnedObjectPath>, SystemdError> {
         optional(self.call(MANAGER_PATH, MANAGER_INTERFACE, "GetUnit", &(name,)).await)
     }
 

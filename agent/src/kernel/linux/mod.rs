@@ -4,6 +4,7 @@
 mod child;
 mod conntrack;
 mod dump;
+pub(crate) mod guest_ports;
 mod iptables;
 mod ipvs;
 mod namespace;

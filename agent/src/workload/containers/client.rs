@@ -3,8 +3,9 @@
 //! They are made directly, because generated clients accept only Docker's container states and Podman has more
 //! (`stopping`).
 
+use super::activation::Activation;
 use super::api_version::ApiVersion;
-use super::responses::ContainerSummary;
+use super::responses::{ContainerSummary, restore_stopping_state};
 use bytes::Bytes;
 use fairlead_proto::error_chain::root_cause;
 use http::{Request, Response, header};
@@ -15,6 +16,7 @@ use serde::Deserialize;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::UnixStream;
 use tokio::sync::mpsc;
@@ -36,6 +38,8 @@ const MAX_CONTAINERS: usize = 1_000;
 pub(super) enum EngineError {
     #[error("{0}: {1}")]
     Socket(String, std::io::Error),
+    #[error("{0}: {1} is stopped")]
+    Stopped(String, String),
     #[error("{0}: {1}")]
     Http(String, hyper::Error),
     #[error("{0}: {1} {2}")]
@@ -50,23 +54,37 @@ pub(super) enum EngineError {
     EventStreamFailed(String, String),
 }
 
+impl EngineError {
+    /// Returns whether the engine does not run, as opposed to one that hangs or answers with errors.
+    pub fn is_absence(&self) -> bool {
+        let has_ended = matches!(self, Self::Stopped(..) | Self::Http(..) | Self::EventStreamEnded(_));
+        has_ended || (matches!(self, Self::Socket(..)) && !self.is_denial())
+    }
+
+    pub fn is_denial(&self) -> bool {
+        matches!(self, Self::Socket(_, error) if error.kind() == std::io::ErrorKind::PermissionDenied)
+    }
+}
+
 /// A client for the API at a Unix socket.
 #[derive(Clone)]
 pub(super) struct EngineClient {
     socket: PathBuf,
     /// The version that requests name. Without one, the engine uses its newest, which Docker has deprecated.
     version: Option<ApiVersion>,
+    /// Set for an engine that a connection must not start.
+    activation: Option<Arc<Activation>>,
 }
 
 impl EngineClient {
     /// Creates a client that names no API version. See [`Self::negotiate`].
-    pub fn new(socket: PathBuf) -> Self {
-        Self { socket, version: None }
+    pub fn new(socket: PathBuf, activation: Option<Arc<Activation>>) -> Self {
+        Self { socket, version: None, activation }
     }
 
     /// Returns a client that uses the best API version that the engine at `socket` accepts.
-    pub async fn negotiate(socket: PathBuf) -> Result<Self, EngineError> {
-        let unversioned = Self::new(socket);
+    pub async fn negotiate(&self, socket: PathBuf) -> Result<Self, EngineError> {
+        let unversioned = Self::new(socket, self.activation.clone());
         let announced = unversioned.announced_version().await?;
         for version in ApiVersion::candidates(announced) {
             let client = Self { version: Some(version), ..unversioned.clone() };
@@ -119,6 +137,12 @@ impl EngineClient {
 
     /// Sends a GET request. The connection stays open until the returned [`JoinSet`] is dropped.
     async fn get(&self, path: &str) -> Result<(Response<Incoming>, JoinSet<()>), EngineError> {
+        // This precedes every connection, because one that arrives while the engine stops would start it again.
+        if let Some(activation) = &self.activation
+            && activation.is_stopped().await
+        {
+            return Err(EngineError::Stopped(self.name(), activation.service()));
+        }
         let stream =
             UnixStream::connect(&self.socket).await.map_err(|error| EngineError::Socket(self.name(), error))?;
         let http = |error| EngineError::Http(self.name(), error);
@@ -164,13 +188,22 @@ impl EngineClient {
         }
     }
 
-    /// Lists the workloads, and after them the other containers that publish a port.
-    pub async fn list(&self) -> Result<Vec<ContainerSummary>, EngineError> {
-        let mut summaries: Vec<ContainerSummary> =
-            serde_json::from_value(self.json("/containers/json?all=1", REQUEST_TIMEOUT).await?)
-                .map_err(|error| EngineError::InvalidMessage(self.name(), error.to_string()))?;
-        summaries.retain(|summary| summary.is_workload() || summary.is_publishing());
-        summaries.sort_by_key(|summary| !summary.is_workload());
+    /// Like [`Self::optional_json`], for podman's own API, which has other versions than Docker's.
+    pub async fn optional_podman_json(&self, path: &str) -> Result<Value, EngineError> {
+        Self { version: None, ..self.clone() }.optional_json(&format!("/v4.0.0/libpod{path}")).await
+    }
+
+    /// Lists the workloads, after them the other containers that publish a port, and last those that resolve names
+    /// through the engine, if these are wanted.
+    pub async fn list(&self, with_resolver_clients: bool) -> Result<Vec<ContainerSummary>, EngineError> {
+        let mut list = self.json("/containers/json?all=1", REQUEST_TIMEOUT).await?;
+        list.as_array_mut().into_iter().flatten().for_each(restore_stopping_state);
+        let mut summaries: Vec<ContainerSummary> = serde_json::from_value(list)
+            .map_err(|error| EngineError::InvalidMessage(self.name(), error.to_string()))?;
+        summaries.retain(|summary| {
+            summary.is_workload() || summary.is_publishing() || (with_resolver_clients && summary.uses_resolver())
+        });
+        summaries.sort_by_key(|summary| (!summary.is_workload(), !summary.is_publishing()));
         summaries.truncate(MAX_CONTAINERS);
         Ok(summaries)
     }

@@ -1,9 +1,12 @@
-//! The state that hold requests share with the tasks that scan container engines.
+//! What the tasks that scan container engines share with hold requests and with the pod network.
 //!
 //! A request asks for a scan and names the runs to treat as stopping. Each task answers with an [`Inventory`].
 
+use super::networks::{EngineNetworks, NameSettings};
 use fairlead_proto::model::workload::Source;
-use std::collections::BTreeMap;
+use serde::{Deserialize, Serialize};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::path::PathBuf;
 use std::time::Instant;
 use tokio::sync::watch;
@@ -11,12 +14,16 @@ use tokio::sync::watch;
 /// The inventory of each socket, by path.
 pub(crate) type Inventories = BTreeMap<PathBuf, Inventory>;
 
-/// Connects hold requests with the tasks that scan container engines.
+/// Connects other tasks with those that scan container engines.
 #[derive(Clone, Default)]
 pub(crate) struct EngineLink {
     /// Every change triggers a full scan of each engine.
     pub requests: watch::Sender<Requests>,
     pub inventories: watch::Sender<Inventories>,
+    /// What each rootful engine has last said about its networks, by the path of its socket.
+    pub networks: watch::Sender<BTreeMap<PathBuf, EngineNetworks>>,
+    /// Set once every engine has answered or failed.
+    pub has_scanned: watch::Sender<bool>,
 }
 
 /// What hold requests want from the engines' tasks.
@@ -53,6 +60,23 @@ pub(crate) struct Inventory {
     pub containers: Vec<ListedContainer>,
     /// Why the engine cannot be read. `containers` is then what was last known.
     pub error: Option<String>,
+    /// Whether that is because the agent may not open the socket.
+    pub is_denied: bool,
+    pub claims: Vec<Claim>,
+    /// The runs of the claims that may be outdated, because an inspection is pending.
+    pub unconfirmed: BTreeSet<String>,
+    /// How Docker's containers resolve names, if Docker has the pod network.
+    pub names: Vec<NameSettings>,
+}
+
+/// An engine's word that a container runs and has an address.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(crate) struct Claim {
+    /// The origin of the container's workload, if its pod depends on this address.
+    pub workload: Option<String>,
+    pub run: String,
+    /// `None` for a workload without an address of its own.
+    pub address: Option<IpAddr>,
 }
 
 /// A container with Fairlead's labels.

@@ -101,7 +101,21 @@ impl Attachment {
     }
 }
 
+/// Corrects an element of `/containers/json`. Newer versions of podman give a stopping container the state `running`,
+/// and tell the truth only in the text for people.
+pub(super) fn restore_stopping_state(summary: &mut Value) {
+    if summary["Status"] == "Stopping" {
+        summary["State"] = "stopping".into();
+    }
+}
+
 impl ContainerSummary {
+    /// Returns whether the container is on a network on which Docker's own resolver answers.
+    pub(super) fn uses_resolver(&self) -> bool {
+        let networks = self.network_settings.iter().flat_map(|settings| settings.networks.iter().flatten());
+        networks.map(|(name, _)| name.as_str()).any(|name| !matches!(name, "bridge" | "host" | "none"))
+    }
+
     /// Returns whether the container has Fairlead's labels.
     pub fn is_workload(&self) -> bool {
         self.labels.as_ref().is_some_and(container::is_workload)

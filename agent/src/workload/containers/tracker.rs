@@ -3,7 +3,8 @@
 //! Invariant: only the list removes a container. One that cannot be inspected keeps what was last known about it.
 
 use super::client::{EngineError, Event};
-use super::link::{ListedContainer, Requests};
+use super::link::{Claim, Inventory, ListedContainer, Requests};
+use super::networks::NameSettings;
 use super::responses::{ContainerSummary, EngineInfo, parse_signal};
 use crate::plan::published::PublishedPort;
 use crate::workload::bindings;
@@ -12,6 +13,7 @@ use crate::workload::desired::{SourceSnapshot, WorkloadState};
 use crate::workload::sockets::Socket;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 /// Limit on the published ports of one socket that the data plane gets.
@@ -28,6 +30,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(2);
 #[derive(Default)]
 pub(super) struct Tracker {
     pub info: EngineInfo,
+    /// Whether every container is inspected for the way in which it resolves names.
+    pub wants_names: bool,
     /// The containers by ID.
     entries: BTreeMap<String, Entry>,
 }
@@ -36,6 +40,7 @@ pub(super) struct Tracker {
 struct Entry {
     summary: ContainerSummary,
     container: Container,
+    names: NameSettings,
     /// Whether `container` comes from an inspection, and not only from `summary`.
     is_inspected: bool,
     /// Whether the container may have changed since its last inspection started.
@@ -80,8 +85,9 @@ impl Tracker {
             let may_differ =
                 full_scan || (self.info.is_podman && !known.health.is_empty() && known.status == "running");
             let has_changed = entry.summary != summary || known.status != summary.state;
-            let needs_details = is_workload || (self.info.is_podman && !self.info.is_rootless);
-            entry.is_stale |= needs_details && (has_changed || (is_workload && may_differ));
+            let needs_details = is_workload || self.wants_names || (self.info.is_podman && !self.info.is_rootless);
+            let lacks_names = self.wants_names && !entry.is_inspected && !entry.is_in_flight && entry.failure.is_none();
+            entry.is_stale |= needs_details && (has_changed || lacks_names || (is_workload && may_differ));
             if !entry.is_inspected {
                 *known = summary.to_container(&Value::Null, &self.info);
             } else if summary.state != "running" || known.status == "paused" {
@@ -115,6 +121,7 @@ impl Tracker {
             Ok(_) if entry.summary != *summary => (entry.failure, entry.is_stale) = (None, true),
             Ok(inspected) => {
                 entry.container = summary.to_container(&inspected, &self.info);
+                entry.names = NameSettings::new(&inspected);
                 (entry.failure, entry.is_inspected) = (None, true);
             }
             Err(error) => {
@@ -137,8 +144,21 @@ impl Tracker {
         }
     }
 
+    /// Returns what other tasks need to know about the containers.
+    pub fn inventory(&self, socket: &Socket, now: Instant) -> Inventory {
+        let entries = || self.entries.values();
+        let pending = entries().filter(|entry| entry.is_pending());
+        Inventory {
+            containers: self.listed(socket, now),
+            claims: entries().flat_map(|entry| entry.claims(socket)).collect(),
+            unconfirmed: pending.map(|entry| container::run_id(&entry.container)).collect(),
+            names: entries().filter(|_| self.wants_names).map(|entry| entry.names.clone()).collect(),
+            ..Inventory::default()
+        }
+    }
+
     /// Returns the workloads for hold requests to select from.
-    pub fn listed(&self, socket: &Socket, now: Instant) -> Vec<ListedContainer> {
+    fn listed(&self, socket: &Socket, now: Instant) -> Vec<ListedContainer> {
         let list = |entry: &Entry| {
             let known = &entry.container;
             ListedContainer {
@@ -153,7 +173,7 @@ impl Tracker {
                 project: known.labels.get(PROJECT_LABEL).cloned(),
                 run: container::run_id(known),
                 is_running: !entry.is_stopping(now) && matches!(container::state(known), WorkloadState::Running(_)),
-                is_pending: entry.is_stale || entry.is_in_flight || entry.failure.is_some(),
+                is_pending: entry.is_pending(),
             }
         };
         self.entries.values().filter(|entry| entry.summary.is_workload()).map(list).collect()
@@ -192,6 +212,34 @@ impl Tracker {
 }
 
 impl Entry {
+    /// Returns whether an inspection is due, is in flight or has failed.
+    fn is_pending(&self) -> bool {
+        self.is_stale || self.is_in_flight || self.failure.is_some()
+    }
+
+    /// Returns the addresses on which the container's pod and its published ports rely.
+    fn claims(&self, socket: &Socket) -> Vec<Claim> {
+        let known = &self.container;
+        if !container::has_process(&known.status) {
+            return Vec::new();
+        }
+        let workload = self.summary.is_workload().then(|| socket.origin(&known.name));
+        let listed = known.labels.get(container::POD_ADDRESSES).into_iter().flat_map(|list| list.split(','));
+        let in_pod_network: Vec<IpAddr> = listed.filter_map(|text| text.parse().ok()).collect();
+        let of_pod = if in_pod_network.is_empty() { &known.addresses } else { &in_pod_network };
+
+        let claim = |workload, address| Claim { workload, run: container::run_id(known), address };
+        let mut claims = Vec::new();
+        if workload.is_some() && of_pod.is_empty() {
+            claims.push(claim(workload.clone(), None));
+        } else if workload.is_some() {
+            claims.extend(of_pod.iter().map(|address| claim(workload.clone(), Some(*address))));
+        }
+        let forwarded: BTreeSet<IpAddr> = bindings::forwarded_ports(known).map(|port| port.container.ip()).collect();
+        claims.extend(forwarded.into_iter().map(|address| claim(None, Some(address))));
+        claims
+    }
+
     /// Returns whether the current run has received its stop signal.
     fn is_stopping(&self, now: Instant) -> bool {
         self.stopping.as_ref().is_some_and(|(started, until)| *started == self.container.started && *until > now)

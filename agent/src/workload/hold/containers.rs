@@ -317,7 +317,12 @@ mod tests {
         {
             for workload in ["web", "db"] {
                 let containers = vec![ListedContainer { is_pending, ..container("a", workload, true) }];
-                let inventory = Inventory { request: answered, containers, error: error.map(str::to_owned) };
+                let inventory = Inventory {
+                    request: answered,
+                    containers,
+                    error: error.map(str::to_owned),
+                    ..Inventory::default()
+                };
                 let obstacle = request.scan_obstacle(&inventory, 2);
                 assert_eq!(obstacle.is_some(), is_awaited && workload == "web", "{inventory:?}");
             }

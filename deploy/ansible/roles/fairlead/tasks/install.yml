@@ -42,6 +42,8 @@
         - {src: fairlead-wait.service, dest: /usr/lib/systemd/system/fairlead-wait.service}
         - {src: fairlead-dns-refresh.service, dest: /usr/lib/systemd/system/fairlead-dns-refresh.service}
         - {src: fairlead-dns-refresh.path, dest: /usr/lib/systemd/system/fairlead-dns-refresh.path}
+        - {src: fairlead-podman.socket, dest: /usr/lib/systemd/system/fairlead-podman.socket}
+        - {src: fairlead-podman.service, dest: /usr/lib/systemd/system/fairlead-podman.service}
       loop_control:
         label: "{{ item.dest }}"
 

@@ -99,6 +99,9 @@
     - /usr/lib/systemd/system/fairlead-wait.service
     - /usr/lib/systemd/system/fairlead-dns-refresh.service
     - /usr/lib/systemd/system/fairlead-dns-refresh.path
+    - /usr/lib/systemd/system/fairlead-podman.socket
+    - /usr/lib/systemd/system/fairlead-podman.service
+    - /etc/systemd/system/fairlead-agent.service.wants
     - /etc/systemd/system/fairlead-firewall.service
     - /run/systemd/system/fairlead-server.service.d
     - /run/systemd/system/fairlead-agent.service.d
