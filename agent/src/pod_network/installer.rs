@@ -2,7 +2,7 @@
 //! network namespace.
 
 use super::bridges::{self, Bridge};
-use super::plan::{Intent, Plan, Tunnel};
+use super::plan::{Intent, Key, Plan, Tunnel, WireGuardPeer};
 use super::routing::Routing;
 use super::{EngineSettings, Options, host_problems, rules, wireguard};
 use crate::disk_worker::{DISK_WAIT, DiskWorker};
@@ -15,6 +15,7 @@ use crate::last_error::LastError;
 use fairlead_proto::model::pod_network::CONDITION;
 use fairlead_proto::v1::HostCondition;
 use ipnet::IpNet;
+use std::collections::BTreeMap;
 use std::io;
 use x25519_dalek::StaticSecret;
 
@@ -23,6 +24,8 @@ pub(super) struct Installer {
     disk: DiskWorker,
     /// The WireGuard key, once it has been needed.
     key: Option<StaticSecret>,
+    /// The peers of the last sync.
+    wireguard_peers: BTreeMap<Key, WireGuardPeer>,
     /// The `inet` table, which guards the pods.
     table: TableKeeper,
     bridge_table: TableKeeper,
@@ -57,6 +60,7 @@ impl Installer {
         Self {
             disk: DiskWorker::new("accessing the pod network's files in the state directory".into(), DISK_WAIT),
             key: None,
+            wireguard_peers: BTreeMap::new(),
             table: TableKeeper::new(&options.inventory, TableFamily::Inet, PODS_TABLE),
             bridge_table: TableKeeper::new(&options.inventory, TableFamily::Bridge, PODS_TABLE),
             settings_file: SettingsFile::Unknown,
@@ -130,8 +134,9 @@ impl Installer {
         let mut routing = Routing::open().map_err(Failure::Tunnel)?;
         let tunnel = routing.sync_tunnel(plan).map_err(Failure::Tunnel)?;
         if plan.tunnel == Tunnel::WireGuard {
-            let key = self.key().map_err(Failure::Key)?;
-            wireguard::sync(tunnel, key, &plan.wireguard_peers).map_err(Failure::Tunnel)?;
+            let key = self.key().map_err(Failure::Key)?.clone();
+            wireguard::sync(tunnel, &key, &self.wireguard_peers, &plan.wireguard_peers).map_err(Failure::Tunnel)?;
+            self.wireguard_peers.clone_from(&plan.wireguard_peers);
         }
         // A route that the kernel rejects affects only one other node, so the rest is still set up.
         let routed = routing.sync_routes(plan, tunnel);

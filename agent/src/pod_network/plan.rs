@@ -62,8 +62,8 @@ pub(super) enum Via {
 /// A peer of the WireGuard device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct WireGuardPeer {
-    /// `None` for a node behind NAT, which has to send first.
-    pub endpoint: Option<SocketAddr>,
+    /// Where it may be reached, best first. Empty for a node behind NAT, which has to send first.
+    pub endpoints: Vec<SocketAddr>,
     /// The ranges that are sent to the peer, and that its packets may come from.
     pub allowed: BTreeSet<IpNet>,
     /// The interval of the packets that keep this node's NAT mapping open, or 0.
@@ -164,17 +164,16 @@ impl Host {
         self.report.keepalive_seconds > 0 || !self.report.endpoint.is_empty()
     }
 
-    /// Returns where `other` sends WireGuard's packets for this host, or `None` if it has to wait for this host.
-    fn wireguard_endpoint(&self, other: &Self) -> Option<SocketAddr> {
+    /// Returns where `other` may send WireGuard's packets for this host, best first.
+    fn wireguard_endpoints(&self, other: &Self) -> Vec<SocketAddr> {
         // The text is empty unless a port is forwarded to the host.
-        if let Ok(forwarded) = self.report.endpoint.parse() {
-            return Some(forwarded);
+        let mut endpoints = Vec::from_iter(self.report.endpoint.parse().ok());
+        // Two hosts behind the same NAT device reach each other only directly. Nothing tells whether it is the same.
+        let is_adjacent = Family::ALL.into_iter().any(|family| self.address_adjacent_to(other, family).is_some());
+        if !self.is_behind_nat() || other.is_behind_nat() || is_adjacent {
+            endpoints.extend(self.address_reachable_from(other).map(|ip| SocketAddr::new(ip, WIREGUARD_PORT)));
         }
-        if self.report.keepalive_seconds > 0 {
-            return None;
-        }
-        let address = self.address_reachable_from(other)?;
-        Some(SocketAddr::new(address, WIREGUARD_PORT))
+        endpoints
     }
 }
 
@@ -265,7 +264,7 @@ impl Plan {
             self.routes.insert(*cidr, Via::WireGuard);
         }
         let settings = WireGuardPeer {
-            endpoint: peer.wireguard_endpoint(own),
+            endpoints: peer.wireguard_endpoints(own),
             allowed: cidrs.iter().copied().collect(),
             keepalive_seconds: u16::try_from(own.report.keepalive_seconds).unwrap_or(u16::MAX),
         };
@@ -463,7 +462,7 @@ pub(super) mod tests {
         );
         assert!(plan.routes.len() == 6 && plan.routes.values().all(|via| *via == Via::WireGuard));
         let endpoints: Vec<_> =
-            plan.wireguard_peers.values().map(|peer| peer.endpoint.map(|at| at.to_string())).collect();
+            plan.wireguard_peers.values().map(|peer| peer.endpoints.first().map(ToString::to_string)).collect();
         assert_eq!(endpoints, [Some("10.0.0.2:7473".into()), None, Some("192.0.2.5:500".into())]);
         assert!(plan.has_nat && plan.container_mtu() == 1_320);
     }

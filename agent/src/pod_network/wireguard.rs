@@ -14,11 +14,13 @@ use netlink_packet_wireguard::{
     WireguardCmd, WireguardMessage, WireguardPeer, WireguardPeerAttribute as PeerAttribute, WireguardPeerFlags,
 };
 use netlink_sys::protocols::NETLINK_GENERIC;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Debug;
 use std::fs::File;
 use std::io;
+use std::net::SocketAddr;
 use std::path::Path;
+use std::time::{Duration, SystemTime};
 use x25519_dalek::{PublicKey, StaticSecret};
 
 const KEY_FILE: &str = "wireguard.key";
@@ -28,6 +30,21 @@ const MAX_KEY_FILE_BYTES: u64 = 1_024;
 const CONTROL_FAMILY: u16 = 0x10;
 /// An attribute holds at most 64 KiB.
 const PEERS_PER_MESSAGE: usize = 100;
+/// WireGuard uses a session's keys for this long, so a peer in use has a more recent handshake.
+const SESSION_LIFETIME: Duration = Duration::from_secs(180);
+/// How long each of a peer's possible endpoints is tried. WireGuard repeats a handshake after 5 s.
+const ENDPOINT_TRIAL: Duration = Duration::from_secs(10);
+
+/// A peer as the kernel has it.
+#[derive(Debug, Default, PartialEq)]
+struct InstalledPeer {
+    /// The kernel replaces it with the source of the peer's latest packet.
+    endpoint: Option<SocketAddr>,
+    allowed: BTreeSet<IpNet>,
+    keepalive_seconds: u16,
+    /// Since the Unix epoch; zero if there has been none.
+    last_handshake: Duration,
+}
 
 /// The WireGuard device, behind a generic netlink socket.
 struct Device {
@@ -68,8 +85,13 @@ pub(super) fn public_key(private: &StaticSecret) -> Key {
 }
 
 /// Gives the device with this index this key and these peers. A peer that is right already is not touched, so it keeps
-/// its session.
-pub(super) fn sync(index: u32, private: &StaticSecret, wanted: &BTreeMap<Key, Peer>) -> io::Result<()> {
+/// its session. `previous` has the peers of the last call.
+pub(super) fn sync(
+    index: u32,
+    private: &StaticSecret,
+    previous: &BTreeMap<Key, Peer>,
+    wanted: &BTreeMap<Key, Peer>,
+) -> io::Result<()> {
     let mut device = Device::open(index)?;
     let settings = device.get()?;
 
@@ -79,7 +101,8 @@ pub(super) fn sync(index: u32, private: &StaticSecret, wanted: &BTreeMap<Key, Pe
         device.set(vec![Attribute::PrivateKey(private.to_bytes()), Attribute::ListenPort(WIREGUARD_PORT)])?;
     }
     let installed = parse_peers(&settings);
-    for peers in changes(&installed, wanted).chunks(PEERS_PER_MESSAGE) {
+    let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
+    for peers in changes(&installed, previous, wanted, now).chunks(PEERS_PER_MESSAGE) {
         device.set(vec![Attribute::Peers(peers.to_vec())])?;
     }
     Ok(())
@@ -119,7 +142,12 @@ impl Device {
 }
 
 /// Returns the removals and then the updates that turn the `installed` peers into the `wanted` ones.
-fn changes(installed: &BTreeMap<Key, Peer>, wanted: &BTreeMap<Key, Peer>) -> Vec<WireguardPeer> {
+fn changes(
+    installed: &BTreeMap<Key, InstalledPeer>,
+    previous: &BTreeMap<Key, Peer>,
+    wanted: &BTreeMap<Key, Peer>,
+    now: Duration,
+) -> Vec<WireguardPeer> {
     let mut changes = Vec::new();
     for key in installed.keys() {
         if !wanted.contains_key(key) {
@@ -127,37 +155,58 @@ fn changes(installed: &BTreeMap<Key, Peer>, wanted: &BTreeMap<Key, Peer>) -> Vec
         }
     }
     for (key, peer) in wanted {
-        let is_installed = installed.get(key).is_some_and(|found| satisfies(found, peer));
-        if !is_installed {
-            changes.push(update(*key, peer));
-        }
+        let has_moved = previous.get(key).is_some_and(|before| before.endpoints != peer.endpoints);
+        changes.extend(update(*key, installed.get(key), peer, has_moved, now));
     }
     changes
 }
 
-fn satisfies(found: &Peer, wanted: &Peer) -> bool {
-    // The kernel learns the endpoint of a peer behind NAT from its packets, so any is right if none is wanted.
-    let has_endpoint = wanted.endpoint.is_none() || found.endpoint == wanted.endpoint;
-    has_endpoint && found.allowed == wanted.allowed && found.keepalive_seconds == wanted.keepalive_seconds
+/// Returns the endpoint to write, unless the installed one stays. `has_moved` is set if the possible ones have changed.
+fn new_endpoint(found: &InstalledPeer, wanted: &Peer, has_moved: bool, now: Duration) -> Option<SocketAddr> {
+    let first = *wanted.endpoints.first()?;
+    if has_moved || found.endpoint.is_none() {
+        return Some(first);
+    }
+    let has_worked = !found.last_handshake.is_zero();
+    let is_in_use = now.saturating_sub(found.last_handshake) < SESSION_LIFETIME;
+    let is_listed = found.endpoint.is_some_and(|endpoint| wanted.endpoints.contains(&endpoint));
+    if has_worked && (is_in_use || is_listed) {
+        return None;
+    }
+    let turn = usize::try_from(now.as_secs() / ENDPOINT_TRIAL.as_secs()).unwrap_or(0);
+    Some(wanted.endpoints[turn % wanted.endpoints.len()])
 }
 
 fn removal(key: Key) -> WireguardPeer {
     WireguardPeer(vec![PeerAttribute::PublicKey(key), PeerAttribute::Flags(WireguardPeerFlags::RemoveMe)])
 }
 
-/// Adds a peer, or changes the one with this key.
-fn update(key: Key, peer: &Peer) -> WireguardPeer {
-    let mut attributes = vec![
-        PeerAttribute::PublicKey(key),
-        // Without this flag, the ranges would be added to those that the peer has.
-        PeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps),
-        PeerAttribute::PersistentKeepalive(peer.keepalive_seconds),
-        PeerAttribute::AllowedIps(peer.allowed.iter().map(allowed_ip).collect()),
-    ];
-    if let Some(endpoint) = peer.endpoint {
-        attributes.push(PeerAttribute::Endpoint(endpoint));
+/// Adds a peer, or changes those of its settings that differ. Returns `None` if none does.
+fn update(
+    key: Key,
+    found: Option<&InstalledPeer>,
+    peer: &Peer,
+    has_moved: bool,
+    now: Duration,
+) -> Option<WireguardPeer> {
+    let absent = InstalledPeer::default();
+    let found = found.unwrap_or(&absent);
+    let mut attributes = Vec::new();
+    if found.allowed != peer.allowed {
+        // Without this flag, the ranges would be added to those that the peer has. With it, it briefly has none.
+        attributes.push(PeerAttribute::Flags(WireguardPeerFlags::ReplaceAllowedIps));
+        attributes.push(PeerAttribute::AllowedIps(peer.allowed.iter().map(allowed_ip).collect()));
     }
-    WireguardPeer(attributes)
+    if found.keepalive_seconds != peer.keepalive_seconds {
+        attributes.push(PeerAttribute::PersistentKeepalive(peer.keepalive_seconds));
+    }
+    let endpoint = new_endpoint(found, peer, has_moved, now).filter(|endpoint| Some(*endpoint) != found.endpoint);
+    attributes.extend(endpoint.map(PeerAttribute::Endpoint));
+    if attributes.is_empty() {
+        return None;
+    }
+    attributes.insert(0, PeerAttribute::PublicKey(key));
+    Some(WireguardPeer(attributes))
 }
 
 fn allowed_ip(range: &IpNet) -> WireguardAllowedIp {
@@ -173,8 +222,8 @@ fn allowed_ip(range: &IpNet) -> WireguardAllowedIp {
 }
 
 /// Returns the peers among the settings of a device.
-fn parse_peers(settings: &[Attribute]) -> BTreeMap<Key, Peer> {
-    let mut peers: BTreeMap<Key, Peer> = BTreeMap::new();
+fn parse_peers(settings: &[Attribute]) -> BTreeMap<Key, InstalledPeer> {
+    let mut peers: BTreeMap<Key, InstalledPeer> = BTreeMap::new();
     for setting in settings {
         let Attribute::Peers(list) = setting else {
             continue;
@@ -197,11 +246,14 @@ fn find_public_key(attributes: &[PeerAttribute]) -> Option<Key> {
     })
 }
 
-fn add_peer_attributes(peer: &mut Peer, attributes: &[PeerAttribute]) {
+fn add_peer_attributes(peer: &mut InstalledPeer, attributes: &[PeerAttribute]) {
     for attribute in attributes {
         match attribute {
             PeerAttribute::Endpoint(endpoint) => peer.endpoint = Some(*endpoint),
             PeerAttribute::PersistentKeepalive(seconds) => peer.keepalive_seconds = *seconds,
+            PeerAttribute::LastHandshake(time) => {
+                peer.last_handshake = Duration::from_secs(u64::try_from(time.seconds).unwrap_or(0));
+            }
             PeerAttribute::AllowedIps(ranges) => peer.allowed.extend(ranges.iter().filter_map(parse_allowed_ip)),
             _ => {}
         }
@@ -256,23 +308,39 @@ fn decode<F: ParseableParametrized<[u8], GenlHeader> + Debug>(family: u16, body:
 mod tests {
     use super::*;
 
-    #[test]
-    fn only_changed_peers_are_written() {
-        let peer = |endpoint: &str| Peer {
-            endpoint: endpoint.parse().ok(),
+    const NOW: Duration = Duration::from_secs(1_000);
+
+    fn peer(endpoints: &[&str]) -> Peer {
+        Peer {
+            endpoints: endpoints.iter().map(|endpoint| endpoint.parse().unwrap()).collect(),
             allowed: ["10.244.1.0/24".parse().unwrap()].into(),
             keepalive_seconds: 0,
+        }
+    }
+
+    #[test]
+    fn only_changed_settings_are_written() {
+        let before = BTreeMap::from([1, 2, 3].map(|key| ([key; 32], peer(&["10.0.0.1:1"]))));
+        let installed = parse_peers(&[Attribute::Peers(changes(&BTreeMap::new(), &BTreeMap::new(), &before, NOW))]);
+        assert_eq!(changes(&installed, &before, &before, NOW), []);
+        let wanted = BTreeMap::from([([1; 32], peer(&[])), ([2; 32], peer(&["10.0.0.9:1"]))]);
+        let moved = vec![PeerAttribute::PublicKey([2; 32]), PeerAttribute::Endpoint("10.0.0.9:1".parse().unwrap())];
+        assert_eq!(changes(&installed, &before, &wanted, NOW), [removal([3; 32]), WireguardPeer(moved)]);
+    }
+
+    #[test]
+    fn endpoint_that_works_stays_and_others_are_tried_in_turn() {
+        let wanted = peer(&["192.0.2.1:500", "10.0.0.1:7473"]);
+        let written = |endpoint: &str, handshake: u64, now: u64| {
+            let last_handshake = Duration::from_secs(handshake);
+            let found = InstalledPeer { endpoint: endpoint.parse().ok(), last_handshake, ..InstalledPeer::default() };
+            new_endpoint(&found, &wanted, false, Duration::from_secs(now))
         };
-        let installed = BTreeMap::from([
-            ([1; 32], peer("10.0.0.1:1")),
-            ([2; 32], peer("10.0.0.2:1")),
-            ([3; 32], peer("10.0.0.3:1")),
-        ]);
-        let all = [Attribute::Peers(changes(&BTreeMap::new(), &installed))];
-        assert_eq!(parse_peers(&all), installed);
-        let wanted = BTreeMap::from([([1; 32], peer("learned")), ([2; 32], peer("10.0.0.9:1"))]);
-        let keys: Vec<_> = changes(&installed, &wanted).into_iter().map(|peer| peer.0[0].clone()).collect();
-        assert_eq!(keys, [PeerAttribute::PublicKey([3; 32]), PeerAttribute::PublicKey([2; 32])]);
+        let roamed = "198.51.100.1:9";
+        assert_eq!(written(roamed, 900, 1_000), None);
+        assert_eq!(written(roamed, 100, 1_000), Some(wanted.endpoints[0]));
+        assert_eq!(written("10.0.0.1:7473", 100, 1_000), None);
+        assert_eq!(written("192.0.2.1:500", 0, 1_010), Some(wanted.endpoints[1]));
     }
 
     #[test]
