@@ -120,6 +120,8 @@ pub(crate) struct RouteEntry {
     pub(crate) multipath: Vec<NextHop>,
     /// Whether the gateway counts as a neighbor although no subnet of the interface contains it.
     pub(crate) is_on_link: bool,
+    /// 0 if the interface's applies.
+    pub(crate) mtu: u32,
 }
 
 /// Where a route sends packets.
@@ -221,6 +223,7 @@ impl RouteEntry {
             next_hop: NextHop::default(),
             multipath: Vec::new(),
             is_on_link: false,
+            mtu: 0,
         }
     }
 

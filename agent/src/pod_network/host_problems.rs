@@ -1,7 +1,7 @@
 //! Finds what keeps pod traffic from flowing although the plan is installed. Pure.
 
 use super::bridges::{self, Bridge};
-use super::plan::{Plan, Tunnel};
+use super::plan::{MIN_IPV6_MTU, Plan, Tunnel};
 use crate::host::conditions::{affecting, failing};
 use crate::kernel::network::Network;
 use fairlead_proto::model::pod_network::CONDITION;
@@ -30,7 +30,19 @@ pub(super) fn find(plan: &Plan, network: &Network, bridge: Option<&Bridge>) -> O
             }
         }
     }
-    oversized_bridge(plan, bridge?)
+    too_small_for_ipv6(plan).or_else(|| oversized_bridge(plan, bridge?))
+}
+
+/// Only a warning, because the tunnel's packets pass as fragments wherever the network allows that.
+fn too_small_for_ipv6(plan: &Plan) -> Option<HostCondition> {
+    let needed = MIN_IPV6_MTU + plan.overhead();
+    if !plan.has_ipv6() || !plan.has_tunnel_routes() || plan.path_mtu >= needed {
+        return None;
+    }
+    let mtu = plan.path_mtu;
+    let message = format!("this node has the MTU {mtu}, so large IPv6 packets to and from its pods may be lost");
+    let fix = format!("raise the MTU of its interface, and of the network if it is set, to at least {needed}");
+    Some(affecting(failing(CONDITION, "SmallMtu", &message, &fix), []))
 }
 
 /// Checks one pod range of another node.

@@ -18,8 +18,10 @@ const MAX_OVERHEAD: u32 = 80;
 const VXLAN_IPV4_OVERHEAD: u32 = 50;
 const VXLAN_IPV6_OVERHEAD: u32 = 70;
 const ETHERNET_MTU: u32 = 1_500;
-/// A node that reports less than IPv6's minimum does not lower the others' MTU.
-const MIN_MTU: u32 = 1_280;
+/// The kernel turns IPv6 off on a device with a lower MTU.
+pub(super) const MIN_IPV6_MTU: u32 = 1_280;
+/// The same least size for IPv4's packets, plus the overhead.
+const MIN_MTU: u32 = 576 + MAX_OVERHEAD;
 
 /// A WireGuard key.
 pub(super) type Key = [u8; 32];
@@ -77,6 +79,8 @@ pub(super) struct Peer {
     pub address: Option<IpAddr>,
     /// Its ranges in the families that this host can use.
     pub cidrs: Vec<IpNet>,
+    /// The MTU between the two hosts.
+    pub path_mtu: u32,
 }
 
 /// The desired state of this host.
@@ -87,7 +91,7 @@ pub(super) struct Plan {
     /// This node's ranges.
     pub cidrs: Vec<IpNet>,
     pub tunnel: Tunnel,
-    /// The MTU between the hosts.
+    /// The MTU between this host and others, unless theirs is lower.
     pub path_mtu: u32,
     /// The MTU of this node's interface, or 0.
     pub link_mtu: u32,
@@ -178,20 +182,55 @@ impl Host {
 }
 
 impl Plan {
-    /// Returns the MTU of the tunnel device.
-    pub fn tunnel_mtu(&self) -> u32 {
-        let overhead = match self.tunnel {
+    /// Returns the bytes that the tunnel adds to a packet.
+    pub fn overhead(&self) -> u32 {
+        match self.tunnel {
             Tunnel::Vxlan { local: IpAddr::V4(_), .. } => VXLAN_IPV4_OVERHEAD,
             Tunnel::Vxlan { local: IpAddr::V6(_), .. } => VXLAN_IPV6_OVERHEAD,
             // One device serves peers of both families.
             Tunnel::WireGuard => MAX_OVERHEAD,
-        };
-        self.path_mtu - overhead
+        }
+    }
+
+    /// Returns the MTU of the tunnel device.
+    pub fn tunnel_mtu(&self) -> u32 {
+        self.at_least_minimum(self.path_mtu - self.overhead())
     }
 
     /// An engine cannot change a network's MTU later, so this one fits every transport.
     pub fn container_mtu(&self) -> u32 {
-        self.path_mtu - MAX_OVERHEAD
+        self.at_least_minimum(self.path_mtu - MAX_OVERHEAD)
+    }
+
+    /// Raises the MTU of a device to what this node's families need. The outer packets are then fragmented.
+    fn at_least_minimum(&self, mtu: u32) -> u32 {
+        if self.has_ipv6() { mtu.max(MIN_IPV6_MTU) } else { mtu }
+    }
+
+    pub fn has_ipv6(&self) -> bool {
+        self.cidrs.iter().any(|cidr| cidr.addr().is_ipv6())
+    }
+
+    /// Returns the size of the largest packet that reaches a range of `peer` in one piece.
+    pub fn largest_packet(&self, peer: &Peer, range: &IpNet) -> u32 {
+        let is_direct = matches!(self.routes.get(range), Some(Via::Direct(_)));
+        if is_direct { peer.path_mtu } else { peer.path_mtu - self.overhead() }
+    }
+
+    /// Returns the MTU of each route that needs a lower one than its device has.
+    pub fn route_mtus(&self) -> BTreeMap<IpNet, u32> {
+        let mut mtus = BTreeMap::new();
+        for peer in self.peers.values() {
+            for range in &peer.cidrs {
+                let minimum = if range.addr().is_ipv6() { MIN_IPV6_MTU } else { 0 };
+                let mtu = self.largest_packet(peer, range).max(minimum);
+                let is_direct = matches!(self.routes.get(range), Some(Via::Direct(_)));
+                if mtu < if is_direct { self.path_mtu } else { self.tunnel_mtu() } {
+                    mtus.insert(*range, mtu);
+                }
+            }
+        }
+        mtus
     }
 
     pub fn has_tunnel_routes(&self) -> bool {
@@ -248,7 +287,8 @@ impl Plan {
             }
         }
         let address = host.address_reachable_from(own);
-        self.peers.insert(name.to_owned(), Peer { address, cidrs });
+        let path_mtu = known_mtu(&host.report).map_or(self.path_mtu, |mtu| mtu.min(self.path_mtu));
+        self.peers.insert(name.to_owned(), Peer { address, cidrs, path_mtu });
     }
 
     /// Routes the ranges of a peer through WireGuard, unless it has no key.
@@ -329,7 +369,7 @@ pub(super) fn intent(nodes: &BTreeMap<String, NodeItem>, name: &str) -> Intent {
         cluster_cidrs,
         cidrs,
         tunnel,
-        path_mtu: path_mtu(settings.mtu, &members),
+        path_mtu: path_mtu(settings.mtu, &host.report, &members),
         link_mtu: host.report.mtu,
         peers: BTreeMap::new(),
         routes: BTreeMap::new(),
@@ -347,14 +387,21 @@ pub(super) fn intent(nodes: &BTreeMap<String, NodeItem>, name: &str) -> Intent {
     Intent::On(Box::new(plan))
 }
 
-/// Returns the configured MTU or, if that is 0, the lowest that a member has reported.
-fn path_mtu(configured: u32, members: &BTreeMap<&str, NodeNetwork>) -> u32 {
+/// Returns the configured MTU or, if that is 0, that of the node's own interface.
+///
+/// Jumbo frames are used only if every member has them, because routers rarely do. A member with less than Ethernet's MTU
+/// lowers only that of the routes to itself.
+fn path_mtu(configured: u32, own: &PodNetworkReport, members: &BTreeMap<&str, NodeNetwork>) -> u32 {
     if configured != 0 {
-        return configured.max(MIN_MTU);
+        return configured.max(MIN_IPV6_MTU);
     }
-    let reports = members.values().filter_map(|member| member.report.as_ref());
-    let usable = reports.map(|report| report.mtu).filter(|mtu| *mtu >= MIN_MTU);
-    usable.min().unwrap_or(ETHERNET_MTU)
+    let lowest = members.values().filter_map(|member| known_mtu(member.report.as_ref()?)).min();
+    let common = lowest.unwrap_or(0).max(ETHERNET_MTU);
+    known_mtu(own).map_or(common, |mtu| mtu.min(common))
+}
+
+fn known_mtu(report: &PodNetworkReport) -> Option<u32> {
+    (report.mtu != 0).then_some(report.mtu.max(MIN_MTU))
 }
 
 fn node_addresses(nodes: &BTreeMap<String, NodeItem>) -> BTreeSet<IpAddr> {
@@ -464,6 +511,25 @@ pub(super) mod tests {
         let endpoints: Vec<_> =
             plan.wireguard_peers.values().map(|peer| peer.endpoints.first().map(ToString::to_string)).collect();
         assert_eq!(endpoints, [Some("10.0.0.2:7473".into()), None, Some("192.0.2.5:500".into())]);
-        assert!(plan.has_nat && plan.container_mtu() == 1_320);
+        assert!(plan.has_nat && plan.container_mtu() == 1_420);
+    }
+
+    #[test]
+    fn small_mtu_affects_only_the_routes_to_and_from_its_node() {
+        let nodes = ["10.0.0.1/24", "10.1.0.2/24", "10.1.0.3/24"];
+        let mtus = |plan: &Plan| Vec::from_iter(plan.route_mtus().iter().map(|(range, mtu)| format!("{range} {mtu}")));
+        let other = plan_for(PodTransport::Auto, &nodes, |index, report| report.mtu = [9_000, 1_500, 1_280][index]);
+        assert_eq!((other.tunnel_mtu(), other.container_mtu()), (1_450, 1_420));
+        assert_eq!(mtus(&other), ["10.244.2.0/24 1230", "fd00:244:0:2::/64 1280"]);
+        let own = plan_for(PodTransport::Auto, &nodes, |index, report| report.mtu = [1_280, 1_500, 1_500][index]);
+        assert_eq!((own.tunnel_mtu(), own.container_mtu()), (1_280, 1_280));
+        assert_eq!(mtus(&own), ["10.244.1.0/24 1230", "10.244.2.0/24 1230"]);
+    }
+
+    #[test]
+    fn nodes_behind_nat_try_each_others_own_address() {
+        let nodes = ["10.0.0.1/24", "10.0.5.2/24"];
+        let plan = plan_for(PodTransport::Wireguard, &nodes, |_, report| report.keepalive_seconds = 25);
+        assert_eq!(plan.wireguard_peers[&[1; 32]].endpoints, ["10.0.5.2:7473".parse().unwrap()]);
     }
 }

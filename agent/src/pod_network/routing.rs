@@ -154,13 +154,13 @@ impl Routing {
         results.into_iter().collect()
     }
 
-    /// Returns the next hop of each route of the pod network.
-    fn installed_routes(&mut self) -> io::Result<BTreeMap<IpNet, NextHop>> {
+    /// Returns the routes of the pod network.
+    fn installed_routes(&mut self) -> io::Result<BTreeMap<IpNet, RouteEntry>> {
         let filter = RouteFilter { protocol: Some(POD_ROUTE_PROTOCOL.into()), ..RouteFilter::default() };
         let mut installed = BTreeMap::new();
         for route in self.socket.routes(&filter)? {
             if route.metric == METRIC {
-                installed.insert(route.destination, route.next_hop);
+                installed.insert(route.destination, route);
             }
         }
         Ok(installed)
@@ -222,12 +222,14 @@ fn usable_source(ip: IpAddr) -> IpAddr {
 }
 
 /// Returns the routes of the plan that are missing or lead elsewhere. Pure.
-fn routes_to_write(plan: &Plan, tunnel: u32, installed: &BTreeMap<IpNet, NextHop>) -> Vec<RouteEntry> {
+fn routes_to_write(plan: &Plan, tunnel: u32, installed: &BTreeMap<IpNet, RouteEntry>) -> Vec<RouteEntry> {
     let mut routes = Vec::new();
+    let mtus = plan.route_mtus();
     for (destination, via) in &plan.routes {
-        let is_installed = installed.get(destination).is_some_and(|hop| leads_via(*hop, *via, tunnel));
-        if !is_installed {
-            routes.push(route_via(*destination, *via, tunnel));
+        let mtu = mtus.get(destination).copied().unwrap_or(0);
+        let is_right = |found: &RouteEntry| found.mtu == mtu && leads_via(found.next_hop, *via, tunnel);
+        if !installed.get(destination).is_some_and(is_right) {
+            routes.push(RouteEntry { mtu, ..route_via(*destination, *via, tunnel) });
         }
     }
     routes
@@ -275,10 +277,10 @@ mod tests {
         let plan = plan_for(PodTransport::Auto, &["10.0.0.1/24", "10.0.0.2/24"], |_, _| {});
         let [direct, tunneled] = &routes_to_write(&plan, TUNNEL, &BTreeMap::new())[..] else { panic!("two routes") };
         let written = |direct_interface, tunneled_interface| {
-            let installed = BTreeMap::from([
-                (direct.destination, NextHop { interface: direct_interface, ..direct.next_hop }),
-                (tunneled.destination, NextHop { interface: tunneled_interface, ..tunneled.next_hop }),
-            ]);
+            let on = |route: &RouteEntry, interface| {
+                (route.destination, RouteEntry { next_hop: NextHop { interface, ..route.next_hop }, ..route.clone() })
+            };
+            let installed = BTreeMap::from([on(direct, direct_interface), on(tunneled, tunneled_interface)]);
             routes_to_write(&plan, TUNNEL, &installed)
         };
         assert_eq!(written(UPLINK, TUNNEL), []);

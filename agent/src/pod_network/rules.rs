@@ -149,8 +149,11 @@ fn forward(plan: &Plan) -> Vec<String> {
             rules.push(format!("udp dport {port} {ip} daddr @{ip}-nodes {ip} saddr != @{ip}-nodes drop"));
         }
     }
-    // For containers whose MTU is too large.
-    rules.push(format!("oifname \"{tunnel}\" tcp flags & (syn | rst) == syn tcp option maxseg size set rt mtu"));
+    // For containers whose MTU is larger than that of the route.
+    for range in &plan.cluster_cidrs {
+        let is_syn = "tcp flags & (syn | rst) == syn";
+        rules.push(format!("{is_syn} {} daddr {range} tcp option maxseg size set rt mtu", keyword(range)));
+    }
     rules.push(KNOWN_CONNECTION.to_owned());
     rules.push(TRANSLATED.to_owned());
     // The engine's isolation of its networks applies.

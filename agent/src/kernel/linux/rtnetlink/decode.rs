@@ -58,6 +58,8 @@ const RTA_OIF: u16 = 4;
 const RTA_GATEWAY: u16 = 5;
 const RTA_PRIORITY: u16 = 6;
 const RTA_PREFSRC: u16 = 7;
+const RTA_METRICS: u16 = 8;
+const RTAX_MTU: u16 = 2;
 const RTA_MULTIPATH: u16 = 9;
 const RTA_TABLE: u16 = 15;
 
@@ -188,6 +190,7 @@ pub(super) fn route(body: &[u8]) -> Option<RouteEntry> {
             RTA_PREFSRC => route.source = parse_address(value),
             RTA_OIF => route.next_hop.interface = parse_u32(value),
             RTA_GATEWAY => route.next_hop.gateway = parse_address(value),
+            RTA_METRICS => route.mtu = parse_u32(find_attribute(value, RTAX_MTU)),
             RTA_MULTIPATH => route.multipath = next_hops(value),
             _ => {}
         }

@@ -246,6 +246,9 @@ fn route_message(route: &RouteEntry) -> RouteMessage {
     if route.metric != 0 {
         attributes.push(RouteAttribute::Priority(route.metric));
     }
+    if route.mtu != 0 {
+        attributes.push(RouteAttribute::Metrics(vec![RouteMetric::Mtu(route.mtu)]));
+    }
     if route.next_hop.interface != 0 {
         attributes.push(RouteAttribute::Oif(route.next_hop.interface));
     }
