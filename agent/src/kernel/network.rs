@@ -92,8 +92,12 @@ pub(crate) struct RoutingRule {
 pub(crate) enum RuleSelector {
     /// Those from a network. Only other programs add such rules.
     Source(IpNet),
-    /// Those with a packet mark, from any interface or from one. Fairlead's rules are of this kind.
+    /// Those with a packet mark, from any interface or from one. Only Fairlead's rules are of this kind.
     Mark { value: u32, mask: u32, interface: Option<String> },
+    /// Those to a network. Only Fairlead's rules are of this kind.
+    Destination(IpNet),
+    /// Another program's rule that may apply to any destination, such as one for a packet mark.
+    Other,
 }
 
 /// What a routing rule does.

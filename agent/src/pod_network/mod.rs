@@ -14,6 +14,7 @@ mod health;
 mod host_problems;
 mod installer;
 mod plan;
+mod policy_routing;
 mod prober;
 mod report;
 mod routing;

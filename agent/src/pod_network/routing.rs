@@ -1,6 +1,7 @@
 //! Keeps the tunnel device, its addresses and neighbours, and the routes, over rtnetlink. Only differences are written.
 
 use super::plan::{Plan, Tunnel, Via};
+use super::policy_routing;
 use crate::kernel::linux::rtnetlink::{IfExists, Indexed, RouteFilter, RouteSocket, requests};
 use crate::kernel::linux::sysctl;
 use crate::kernel::snapshot::{
@@ -80,7 +81,7 @@ impl Routing {
     /// Brings the addresses, neighbours and routes in line with the plan. One that fails does not keep the others back,
     /// and the first error is returned. `tunnel` is the index of the tunnel device.
     pub fn sync_routes(&mut self, plan: &Plan, tunnel: u32) -> io::Result<()> {
-        let mut results = vec![self.sync_addresses(plan, tunnel)];
+        let mut results = vec![self.sync_addresses(plan, tunnel), policy_routing::sync(&plan.cluster_cidrs)];
         if plan.tunnel != Tunnel::WireGuard {
             results.push(self.sync_vxlan_tables(plan, tunnel));
         }
@@ -97,14 +98,14 @@ impl Routing {
         results.into_iter().collect()
     }
 
-    /// Removes the routes and the tunnel.
+    /// Removes the routes, the routing rules and the tunnel.
     pub fn remove_all(&mut self) -> io::Result<()> {
         // This also runs on hosts that never had the pod network, so the protocol number alone is too little evidence.
         self.socket.remove_routes(POD_ROUTE_PROTOCOL, |route| route.metric == METRIC)?;
         for name in [VXLAN_DEVICE, WIREGUARD_DEVICE] {
             self.socket.delete(&requests::delete_link(name))?;
         }
-        Ok(())
+        policy_routing::sync(&[])
     }
 
     /// Gives the tunnel the first address of each of the node's ranges, and no other global address.

@@ -1,6 +1,7 @@
 //! Reads and changes policy routing rules over rtnetlink (linux/fib_rules.h).
 //!
-//! Fairlead's rules carry [`ROUTE_PROTOCOL`], and the highest byte of a rule's mark tells which feature owns it.
+//! Fairlead's rules carry [`ROUTE_PROTOCOL`], and the highest byte of a rule's mark tells which feature owns it. Those
+//! that select a destination are the pod network's.
 
 use crate::kernel::linux::rtnetlink::{IfExists, RouteSocket, is_one_of, requests};
 use crate::kernel::network::{RoutingRule, RuleAction, RuleSelector};
@@ -13,7 +14,7 @@ use netlink_packet_route::{AddressFamily, RouteNetlinkMessage as Message};
 use nix::errno::Errno;
 use std::io;
 
-/// Returns Fairlead's rules, and the foreign ones of the form `from PREFIX lookup TABLE`, in the calling thread's
+/// Returns Fairlead's rules, and the foreign ones that do not depend on the destination, in the calling thread's
 /// network namespace.
 pub(crate) fn list() -> io::Result<Vec<RoutingRule>> {
     let request = requests::encode(&Message::GetRule(RuleMessage::default()), 0);
@@ -26,9 +27,22 @@ pub(crate) fn list() -> io::Result<Vec<RoutingRule>> {
 
 /// Makes `wanted` the only ones among the `installed` rules whose mark has this highest byte.
 pub(crate) fn sync(installed: &[RoutingRule], mark_byte: u8, wanted: &[RoutingRule]) -> io::Result<()> {
+    sync_selected(installed, |rule| has_mark_byte(rule, mark_byte), wanted)
+}
+
+/// Makes `wanted` the only ones among the `installed` rules that select a destination.
+pub(crate) fn sync_destinations(installed: &[RoutingRule], wanted: &[RoutingRule]) -> io::Result<()> {
+    sync_selected(installed, |rule| matches!(rule.selector, RuleSelector::Destination(_)), wanted)
+}
+
+fn sync_selected(
+    installed: &[RoutingRule],
+    is_selected: impl Fn(&RoutingRule) -> bool,
+    wanted: &[RoutingRule],
+) -> io::Result<()> {
     let mut changes = Vec::new();
     for rule in installed {
-        if has_mark_byte(rule, mark_byte) && !wanted.contains(rule) {
+        if is_selected(rule) && !wanted.contains(rule) {
             changes.push(requests::encode(&Message::DelRule(to_message(rule)), 0));
         }
     }
@@ -50,11 +64,11 @@ pub(crate) fn sync(installed: &[RoutingRule], mark_byte: u8, wanted: &[RoutingRu
 fn has_mark_byte(rule: &RoutingRule, mark_byte: u8) -> bool {
     match rule.selector {
         RuleSelector::Mark { value, .. } => value.to_be_bytes()[0] == mark_byte,
-        RuleSelector::Source(_) => false,
+        RuleSelector::Source(_) | RuleSelector::Destination(_) | RuleSelector::Other => false,
     }
 }
 
-/// Describes one of Fairlead's rules, which all select by mark.
+/// Describes one of Fairlead's rules.
 fn to_message(rule: &RoutingRule) -> RuleMessage {
     let mut message = RuleMessage::default();
     message.header.family = requests::address_family(rule.family);
@@ -65,6 +79,10 @@ fn to_message(rule: &RoutingRule) -> RuleMessage {
         attributes.push(RuleAttribute::FwMark(*value));
         attributes.push(RuleAttribute::FwMask(*mask));
         attributes.extend(interface.clone().map(RuleAttribute::Iifname));
+    }
+    if let RuleSelector::Destination(range) = rule.selector {
+        message.header.dst_len = range.prefix_len();
+        attributes.push(RuleAttribute::Destination(range.addr()));
     }
     match rule.action {
         RuleAction::Lookup(table) => {
@@ -85,9 +103,9 @@ fn to_message(rule: &RoutingRule) -> RuleMessage {
     message
 }
 
-/// Decodes a rule of one of the two forms that [`list`] returns.
+/// Decodes a rule of one of the forms that [`list`] returns.
 fn parse(body: &[u8]) -> Option<RoutingRule> {
-    // The crate decodes every attribute of these forms, so a rule that it rejects has neither.
+    // The crate decodes every attribute of these forms, so a rule that it rejects has none of them.
     let message = RuleMessage::parse(body).ok()?;
     let family = match message.header.family {
         AddressFamily::Inet => Family::V4,
@@ -100,10 +118,12 @@ fn parse(body: &[u8]) -> Option<RoutingRule> {
     let mut goto_target = 0;
     let mut skips_default = false;
     let mut is_ours = false;
+    let mut destination = None;
     for attribute in &message.attributes {
         match attribute {
             RuleAttribute::Priority(value) => priority = *value,
             RuleAttribute::Table(value) => table = *value,
+            RuleAttribute::Destination(ip) => destination = IpNet::new(*ip, message.header.dst_len).ok(),
             RuleAttribute::Goto(value) => goto_target = *value,
             RuleAttribute::SuppressPrefixLen(length) => skips_default = *length == 0,
             RuleAttribute::Protocol(protocol) => is_ours = u8::from(*protocol) == ROUTE_PROTOCOL,
@@ -116,7 +136,12 @@ fn parse(body: &[u8]) -> Option<RoutingRule> {
         KernelAction::ToTable => RuleAction::Lookup(table),
         _ => return None,
     };
-    let selector = if is_ours { mark_selector(&message) } else { source_selector(&message)? };
+    let selector = match (is_ours, destination) {
+        (true, Some(range)) => RuleSelector::Destination(range),
+        (true, None) => mark_selector(&message),
+        (false, Some(_)) => return None,
+        (false, None) => source_selector(&message).unwrap_or(RuleSelector::Other),
+    };
     Some(RoutingRule { family, priority, selector, action })
 }
 
@@ -184,13 +209,13 @@ mod tests {
     }
 
     #[test]
-    fn foreign_rule_counts_only_if_it_selects_by_source_alone() {
+    fn foreign_rule_is_a_source_rule_only_if_it_selects_by_nothing_else() {
         let mut body = vec![AF_INET, 0, 24, 0, 100, 0, 0, FR_ACT_TO_TBL, 0, 0, 0, 0];
         put_attribute(&mut body, FRA_TABLE, &100_u32.to_ne_bytes());
-        assert_eq!(parse(&body), None);
+        assert_eq!(parse(&body).unwrap().selector, RuleSelector::Other);
         put_attribute(&mut body, FRA_SRC, &[192, 0, 2, 0]);
         assert_eq!(parse(&body).unwrap().selector, RuleSelector::Source("192.0.2.0/24".parse().unwrap()));
         put_string(&mut body, FRA_IIFNAME, "eth1");
-        assert_eq!(parse(&body), None);
+        assert_eq!(parse(&body).unwrap().selector, RuleSelector::Other);
     }
 }
