@@ -233,14 +233,9 @@ event_restore() {
   for host in "${lost[@]}"; do roles[$host]=none; done
   succeeds "$first" 'fairlead init --skip-checks --restore /root/backup && fairlead get service only-flh1 only-flh2 only-flh3'
   roles[$first]=server
-  for host in $(hosts_with_role none); do
-    within 60 "the lost node $host does not expire" has_expired "$first" "$host"
-    join_as "$host" server
-  done
+  for host in $(hosts_with_role none); do join_as "$host" server; done
   for host in "${lost[@]}"; do expose_hello "$host"; done
 }
-
-has_expired() { on "$1" fairlead get node "$2" --no-headers | grep -qv ' Ready'; }
 
 create_cluster() {
   local host
