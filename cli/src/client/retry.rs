@@ -131,8 +131,12 @@ impl ServerPool {
                 }
                 Attempt::Retryable(message) => (last_error, connected, has_server_error) = (message.into(), true, true),
                 // A server's error is more informative than a connection failure or a timeout, so do not overwrite it.
+                Attempt::Unreachable(_) if last_error.cause == ConnectionCause::CertificateRejected => {}
                 Attempt::Unreachable(error)
-                    if !connected && (is_configured(index) || last_error.message.is_empty()) =>
+                    if !connected
+                        && (is_configured(index)
+                            || last_error.message.is_empty()
+                            || error.cause == ConnectionCause::CertificateRejected) =>
                 {
                     last_error = error;
                 }
