@@ -47,6 +47,7 @@ pub use config::{Config, Consistency, DnsError, LocalNetworksFn, Options, Role, 
 pub use data::ZoneData;
 pub use listen::Listeners;
 pub use node_local::{COSTLY_READS_HEADER, NODE_LOCAL_ADDRESS, NODE_LOCAL_PORT};
+pub use responder::{ShortNames, ShortNamesFn};
 pub use server::Server;
 pub use service::encode_address;
 pub use source::{ReadFailed, SharedZone, ZoneSource};

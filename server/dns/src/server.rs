@@ -5,7 +5,7 @@ mod tests;
 
 use crate::config::{Config, Consistency, DnsError, Options, Role};
 use crate::listen::Listeners;
-use crate::responder::Responder;
+use crate::responder::{Responder, ShortNamesFn};
 use crate::source::ZoneSource;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -42,6 +42,13 @@ impl Server {
             responder: Arc::new(Responder::new(config, options, listeners.address(), source)),
             listeners,
         }
+    }
+
+    /// Lets a bare name, such as `web.`, stand for a Service whenever `settings` says so. Only the first call counts.
+    #[must_use]
+    pub fn with_short_names(self, settings: ShortNamesFn) -> Self {
+        self.responder.short_names.get_or_init(|| settings);
+        self
     }
 
     /// Serves until cancelled, and then answers the queries in flight. A standby also returns when it has become idle.

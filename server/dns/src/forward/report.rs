@@ -75,7 +75,7 @@ impl Forwarder {
     }
 
     /// Returns the addresses of `name`, IPv4 first. Returns `None` if it has none and a query has failed.
-    async fn addresses(self: &Arc<Self>, name: &Name) -> Option<Vec<IpAddr>> {
+    pub(crate) async fn addresses(self: &Arc<Self>, name: &Name) -> Option<Vec<IpAddr>> {
         let mut pending = FuturesUnordered::new();
         for kind in [RecordType::A, RecordType::AAAA] {
             let question = Question::plain(name.clone(), kind);

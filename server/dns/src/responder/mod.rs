@@ -7,9 +7,11 @@
 
 mod outside;
 mod reports;
+mod short_names;
 mod site_names;
 
 pub(crate) use outside::Forward;
+pub use short_names::{ShortNames, ShortNamesFn};
 
 use crate::barrier::{Barrier, Freshness};
 use crate::clients::TrustedClients;
@@ -29,8 +31,8 @@ use hickory_proto::rr::rdata::CNAME;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use outside::{Action, BRIEF_OVERRULE_TIME, Ready};
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 /// The next step for a query.
@@ -50,6 +52,7 @@ pub(crate) struct Responder {
     pub forwarder: Arc<Forwarder>,
     /// Set by every message.
     pub is_active: AtomicBool,
+    pub short_names: OnceLock<ShortNamesFn>,
     clients: Arc<TrustedClients>,
     role: Role,
     stale: StalePolicy,
@@ -74,6 +77,7 @@ impl Responder {
             barrier: Barrier::new(options.consistency),
             forwarder: Forwarder::new(options.forward, Arc::new(is_own)),
             is_active: AtomicBool::new(true),
+            short_names: OnceLock::new(),
             clients,
             role: options.role,
             stale: config.stale,
@@ -266,6 +270,11 @@ impl Responder {
     fn outside(&self, question: Box<Question>, options: ReplyOptions) -> Step {
         if let Some(request) = inspect::wire::parse_request(&question.query.name).filter(|_| options.is_trusted) {
             return forward(question, options, Action::Inspect(request));
+        }
+        let is_bare_name = question.query.name.iter().len() == 1;
+        let is_for_address = matches!(question.query.kind, RecordType::A | RecordType::AAAA);
+        if is_bare_name && is_for_address && options.is_trusted && self.short_names.get().is_some() {
+            return forward(question, options, Action::ShortName);
         }
         if self.may_forward(&question.query.name, options) {
             let action = Action::Relay(question.query.name.clone(), Vec::new());

@@ -40,6 +40,8 @@ pub(super) enum Action {
         otherwise: Ready,
         time_limit: Option<Duration>,
     },
+    /// The name has one label. Send the Service of that name if it stands for one, and otherwise relay the query.
+    ShortName,
     Inspect(Request),
 }
 
@@ -65,6 +67,15 @@ impl Responder {
                     false => otherwise,
                 }
             }
+            Action::ShortName => {
+                if let Some(reply) = Box::pin(self.answer_short_name(&question, options)).await {
+                    return reply;
+                }
+                if !self.may_forward(&question.query.name, options) {
+                    return self.error(&question, ResponseCode::Refused, options);
+                }
+                return Box::pin(self.relay(&question, question.query.name.clone(), Vec::new(), options)).await;
+            }
             Action::Inspect(request) => {
                 let answers = inspect::wire::encode(&question.query.name, &Box::pin(self.inspect(request)).await);
                 let answer = Answer { answers, ..Answer::from_code(ResponseCode::NoError) };
@@ -82,7 +93,13 @@ impl Responder {
             .await
     }
 
-    async fn relay(&self, question: &Question, name: Name, aliases: Vec<Record>, options: ReplyOptions) -> Vec<u8> {
+    pub(super) async fn relay(
+        &self,
+        question: &Question,
+        name: Name,
+        aliases: Vec<Record>,
+        options: ReplyOptions,
+    ) -> Vec<u8> {
         let resolved = match self.ask_upstreams(question, name).await {
             Ok(resolved) => resolved,
             Err(ForwardError::Overload) => return self.overloaded(question),
@@ -141,7 +158,7 @@ impl Responder {
     }
 
     /// Resolves the cluster name that an outside CNAME points to. Returns `None` if the zone cannot tell.
-    async fn resolve_in_zone(&self, query: Query) -> Option<Answer> {
+    pub(super) async fn resolve_in_zone(&self, query: Query) -> Option<Answer> {
         let freshness = self.barrier.wait(self.barrier.enter()).await;
         let data = self.source.zone().read();
         let mut answer = data.is_initialized().then(|| message::answer(&data, &query))?;
