@@ -5,14 +5,13 @@
 //! POSTROUTING. Locally generated packets traverse mangle and nat OUTPUT, then IPVS, and reach filter OUTPUT only if
 //! IPVS did not take them.
 
-use crate::host::DNS_ADDRESS;
-use crate::iptables::rule::{MASQUERADE_MARK, service_flow_match, service_flow_target};
+use crate::host::ADMITTED_FLOW_MARK;
+use crate::iptables::rule::{MASQUERADE_MARK, service_flow_target};
 use crate::ipvs::set::Set;
 use crate::{Family, NodeFacts};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
-use std::net::IpAddr;
 
 #[cfg(not(without_compat))]
 #[doc(hidden)]
@@ -122,7 +121,9 @@ impl Rule {
                 Match::From(net) => write!(text, "-s {net} "),
                 Match::InInterface(name) => write!(text, "-i {name} "),
                 Match::Bridged(name) => write!(text, "-i {name} -o {name} "),
-                Match::ServiceFlow => write!(text, "{} ", service_flow_match()),
+                Match::ServiceFlow => {
+                    write!(text, "-m connmark --mark {ADMITTED_FLOW_MARK:#x}/{ADMITTED_FLOW_MARK:#x} ")
+                }
                 Match::NotIpvs => write!(text, "-m ipvs ! --ipvs "),
                 Match::NotFrom(net) => write!(text, "! -s {net} "),
                 Match::To(net) => write!(text, "-d {net} "),
@@ -245,10 +246,8 @@ pub fn chains(family: Family, facts: &NodeFacts) -> Chains {
     input.push(rule(&from_outside, Target::Drop));
     // On hosts that deny input by default, let served frontends through to IPVS and health checks through to the agent.
     input.extend([Set::Served, Set::Health].map(|set| rule(&[In(set, MATCH_DST_PORT)], allow)));
-    if family == Family::V4 {
-        // Queries to the node-local resolver. In the other modes the accept chain covers them.
-        input.push(rule(&[Match::To(IpAddr::V4(DNS_ADDRESS).into()), Match::ServiceFlow], allow));
-    }
+    // The node-local resolver and the pod network's tunnel. In the other modes the accept chain covers them.
+    input.push(rule(&[Match::ServiceFlow], allow));
     input.extend(unserved());
     let mut output = vec![reject_if_in(Set::Refused, MATCH_DST_PORT)];
     output.extend(unserved());
