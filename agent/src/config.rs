@@ -161,6 +161,8 @@ pub struct RunOptions {
     pub monitor_hosts: bool,
     /// Keep testing this node's and other nodes' Service paths, and test them on demand.
     pub probe_paths: bool,
+    /// Test whether the pod network's containers can reach outside networks.
+    pub probe_outbound: bool,
     /// The most ARP or NDP frames per second that the node sends unasked on one interface, from 5 to 10,000.
     pub announce_rate: u32,
     /// The kernel routing table to which the addresses of routed pools are exported.
@@ -183,6 +185,7 @@ impl Default for RunOptions {
             dns: None,
             monitor_hosts: true,
             probe_paths: true,
+            probe_outbound: true,
             announce_rate: crate::announce::DEFAULT_PACKETS_PER_SECOND,
             export_table: 7453,
             wireguard_endpoint: None,

@@ -45,7 +45,7 @@ pub mod workload;
 pub use config::{Config, DnsListen, DnsOptions, Mode, RunOptions, Security};
 pub use error::AgentError;
 pub use fairlead_agent_plan as plan;
-pub use pod_network::EngineSettings;
+pub use pod_network::{EngineSettings, forget_engine_network, remove_unused_bridges};
 pub use run::modes::{clean, resolve as resolve_mode};
 pub use run::{cleanup, run, run_dns_standby, run_with};
 

@@ -17,6 +17,7 @@ use crate::config::{Config, DnsListen, DnsOptions, Mode};
 use crate::error::{AgentError, run_blocking};
 use crate::host::{self, DnsAddress};
 use crate::kernel::linux::{EventLoop, in_namespace};
+use crate::pod_network::short_names;
 use crate::sync::certificate::NodeCertificate;
 use crate::view::store::read_cluster;
 use fairlead_proto::simulation;
@@ -102,7 +103,8 @@ impl NodeDns {
         // The server takes only the settings for stale answers from this.
         let server_config =
             fairlead_server_dns::Config { stale: options.stale, max_stale: options.max_stale, ..Default::default() };
-        let server = Server::new(listeners, &server_config, server_options, zone.clone());
+        let server = Server::new(listeners, &server_config, server_options, zone.clone())
+            .with_short_names(short_names::dns_settings(config.state_dir.clone()));
 
         // Only the agent saves the zone, so that the file has one writer.
         let store = if role == Role::Agent { Some(ZoneStore::new(config.state_dir.clone())) } else { None };

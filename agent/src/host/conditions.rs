@@ -56,6 +56,7 @@ pub struct Reporter {
     report: watch::Sender<HostReport>,
     /// See [`Self::blocked_only_internally`].
     blocked_only_internally: watch::Sender<BTreeSet<String>>,
+    allows_untracked_tunnel: watch::Sender<bool>,
 }
 
 impl Reporter {
@@ -84,6 +85,15 @@ impl Reporter {
         if *self.blocked_only_internally.borrow() != services {
             self.blocked_only_internally.send_replace(services);
         }
+    }
+
+    /// Returns whether the firewall certainly lets VXLAN's packets pass if they are not tracked.
+    pub(crate) fn allows_untracked_tunnel(&self) -> watch::Receiver<bool> {
+        self.allows_untracked_tunnel.subscribe()
+    }
+
+    pub(crate) fn set_allows_untracked_tunnel(&self, is_allowed: bool) {
+        self.allows_untracked_tunnel.send_if_modified(|current| std::mem::replace(current, is_allowed) != is_allowed);
     }
 
     /// Sets a condition of the type `name`, or removes it if there is none.

@@ -36,6 +36,11 @@ pub(crate) struct ChainGroup {
 pub(crate) const ACCEPT_CHAINS: ChainGroup =
     ChainGroup { table: "filter", names: &[ACCEPT_CHAIN], built_in: &["INPUT", "FORWARD"], families: &Family::ALL };
 
+pub(crate) const DOCKER_RAW_CHAIN: &str = "FAIRLEAD-PODS";
+/// Accepts packets for the pods ahead of the rules with which Docker 28 protects an older network.
+pub(crate) const DOCKER_RAW_CHAINS: ChainGroup =
+    ChainGroup { table: "raw", names: &[DOCKER_RAW_CHAIN], built_in: &["PREROUTING"], families: &Family::ALL };
+
 /// What [`DNS_TABLE`] does, in iptables and IPVS mode.
 pub(crate) const DNS_CHAINS: ChainGroup =
     ChainGroup { table: "nat", names: &[DNS_CHAIN], built_in: &["PREROUTING", "OUTPUT"], families: &[Family::V4] };
@@ -64,8 +69,8 @@ pub(crate) const BRIDGE_CHAINS: ChainGroup = ChainGroup {
     families: &Family::ALL,
 };
 
-pub(crate) const CHAIN_GROUPS: [&ChainGroup; 5] =
-    [&ACCEPT_CHAINS, &DNS_CHAINS, &HANDOFF_CHAINS, &PROBES_CHAINS, &BRIDGE_CHAINS];
+pub(crate) const CHAIN_GROUPS: [&ChainGroup; 6] =
+    [&ACCEPT_CHAINS, &DOCKER_RAW_CHAINS, &DNS_CHAINS, &HANDOFF_CHAINS, &PROBES_CHAINS, &BRIDGE_CHAINS];
 
 /// Returns whether an iptables chain is listed here, and therefore belongs to no data plane.
 pub(crate) fn has_chain(name: &str) -> bool {

@@ -21,8 +21,13 @@ pub(crate) const MAIN_TABLE: u32 = 254;
 /// The table of the addresses that the host delivers to itself.
 pub(crate) const LOCAL_TABLE: u32 = 255;
 
+/// The port by which the agent's probes enter the pods' bridge.
+pub(crate) const PROBE_PORT: &str = "fairlead-probe";
+/// The other end of that link, which stands for a container's interface.
+pub(crate) const PROBE_DEVICE: &str = "fairlead-pod";
+
 /// The devices that Fairlead creates.
-const OWN_DEVICES: [&str; 3] = [ipvs::DEVICE, VXLAN_DEVICE, WIREGUARD_DEVICE];
+const OWN_DEVICES: [&str; 5] = [ipvs::DEVICE, VXLAN_DEVICE, WIREGUARD_DEVICE, PROBE_PORT, PROBE_DEVICE];
 
 /// One reading of a network namespace.
 ///

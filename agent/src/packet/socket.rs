@@ -5,7 +5,7 @@
 
 use super::bpf::Filter;
 use nix::ifaddrs::getifaddrs;
-use nix::sys::socket::{LinkAddr, MsgFlags, recvfrom, sendto, setsockopt, sockopt};
+use nix::sys::socket::{LinkAddr, MsgFlags, bind, recvfrom, sendto, setsockopt, sockopt};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use std::collections::BTreeMap;
 use std::io;
@@ -77,6 +77,15 @@ impl PacketSocket {
         let protocol = Protocol::from(i32::from(ethertype.to_be()));
         let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(protocol))?;
         socket.attach_filter(filter)?;
+        Ok(Self { socket: UdpSocket::from_std(socket.into())? })
+    }
+
+    /// Opens a socket that receives every frame of one interface, and costs the packets of other interfaces nothing.
+    pub fn open_on(interface: &Egress) -> io::Result<Self> {
+        const ALL_ETHERTYPES: u16 = 3;
+        let protocol = Protocol::from(i32::from(ALL_ETHERTYPES.to_be()));
+        let socket = Socket::new(Domain::PACKET, Type::RAW.nonblocking(), Some(protocol))?;
+        bind(socket.as_raw_fd(), &interface.0)?;
         Ok(Self { socket: UdpSocket::from_std(socket.into())? })
     }
 

@@ -1,10 +1,12 @@
 //! Finds what keeps pod traffic from flowing although the plan is installed. Pure.
 
 use super::bridges::{self, Bridge};
+use super::engine_network::Engines;
 use super::plan::{MIN_IPV6_MTU, Plan, Tunnel};
 use crate::host::conditions::{affecting, failing};
 use crate::kernel::network::Network;
-use fairlead_proto::model::pod_network::CONDITION;
+use crate::workload::containers::networks::FirewallBackend;
+use fairlead_proto::model::pod_network::{CONDITION, ENGINE_NETWORK};
 use fairlead_proto::v1::HostCondition;
 use ipnet::IpNet;
 
@@ -12,10 +14,25 @@ use ipnet::IpNet;
 const RECREATE_NETWORK: &str = "remove the network's containers, then: fairlead network create";
 
 /// Returns the first problem, starting with those that affect all of this node's pods.
-pub(super) fn find(plan: &Plan, network: &Network, bridge: Option<&Bridge>) -> Option<HostCondition> {
-    if let Some(subnet) = bridges::engine_subnets(network).find(|subnet| !plan.cidrs.contains(subnet)) {
+pub(super) fn find(
+    plan: &Plan,
+    network: &Network,
+    engines: &Engines,
+    bridge: Option<&Bridge>,
+    manages_firewall: bool,
+) -> Option<HostCondition> {
+    if let Some(subnet) =
+        bridges::engine_subnets(network, engines).into_iter().find(|subnet| !plan.cidrs.contains(subnet))
+    {
         let message = format!("the engine's network has the range {subnet}, which is not this node's");
         return Some(failing(CONDITION, "WrongRange", &message, RECREATE_NETWORK));
+    }
+    // The agent's rules can override Docker's only in iptables.
+    let is_overridden = manages_firewall && engines.protection == Some(FirewallBackend::Iptables);
+    if engines.protection.is_some() && !is_overridden {
+        let message =
+            "Docker drops other hosts' packets for this node's pods, because its network is older than Docker 28";
+        return Some(failing(CONDITION, "ProtectedNetwork", message, RECREATE_NETWORK));
     }
     let is_link_mtu_known = plan.link_mtu != 0;
     if is_link_mtu_known && plan.path_mtu > plan.link_mtu {
@@ -30,7 +47,17 @@ pub(super) fn find(plan: &Plan, network: &Network, bridge: Option<&Bridge>) -> O
             }
         }
     }
-    too_small_for_ipv6(plan).or_else(|| oversized_bridge(plan, bridge?))
+    let warning = removed_network(engines).or_else(|| too_small_for_ipv6(plan));
+    warning.or_else(|| oversized_mtu(plan, engines, bridge))
+}
+
+/// Only a warning, because an engine removes only a network in which no container runs.
+fn removed_network(engines: &Engines) -> Option<HostCondition> {
+    let engine = engines.removed.as_ref()?.engine();
+    let message =
+        format!("{engine}'s network {ENGINE_NETWORK} has been removed, as by a prune, so no container can start in it");
+    let fix = "on that host, run `fairlead network create`, or `fairlead network delete` if it needs no such network";
+    Some(affecting(failing(CONDITION, "NetworkRemoved", &message, fix), []))
 }
 
 /// Only a warning, because the tunnel's packets pass as fragments wherever the network allows that.
@@ -62,14 +89,16 @@ fn unreachable_range(plan: &Plan, network: &Network, node: &str, range: &IpNet) 
 }
 
 /// Only a warning, because the rules lower TCP's segment size to fit the tunnel.
-fn oversized_bridge(plan: &Plan, bridge: &Bridge) -> Option<HostCondition> {
-    let Bridge { name, mtu, ports, .. } = bridge;
+fn oversized_mtu(plan: &Plan, engines: &Engines, bridge: Option<&Bridge>) -> Option<HostCondition> {
+    // An empty bridge may have another MTU than its network.
+    let of_bridge = bridge.filter(|bridge| !bridge.ports.is_empty()).map(|bridge| bridge.mtu);
+    let mtu = of_bridge.or_else(|| engines.network.as_ref()?.mtu)?;
     let tunnel_mtu = plan.tunnel_mtu();
-    if ports.is_empty() || *mtu <= tunnel_mtu || !plan.has_tunnel_routes() {
+    if mtu <= tunnel_mtu || !plan.has_tunnel_routes() {
         return None;
     }
     let message =
-        format!("bridge {name} has the MTU {mtu}, but the tunnel {tunnel_mtu}, so large UDP packets may be lost");
+        format!("the containers have the MTU {mtu}, but the tunnel {tunnel_mtu}, so large UDP packets may be lost");
     let no_services = [];
     Some(affecting(failing(CONDITION, "BridgeMtu", &message, RECREATE_NETWORK), no_services))
 }

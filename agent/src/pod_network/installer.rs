@@ -2,9 +2,10 @@
 //! network namespace.
 
 use super::bridges::{self, Bridge};
+use super::engine_network::Engines;
 use super::plan::{Intent, Key, Plan, Tunnel, WireGuardPeer};
 use super::routing::Routing;
-use super::{EngineSettings, Options, host_problems, rules, wireguard};
+use super::{EngineSettings, Options, host_problems, probe, rules, wireguard};
 use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::host::conditions::{affecting, failing};
 use crate::kernel::KernelError;
@@ -12,11 +13,13 @@ use crate::kernel::catalog::PODS_TABLE;
 use crate::kernel::keeper::{TableFamily, TableKeeper};
 use crate::kernel::network::Network;
 use crate::last_error::LastError;
+use crate::plan::Family;
 use fairlead_proto::model::pod_network::CONDITION;
 use fairlead_proto::v1::HostCondition;
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::io;
+use std::net::IpAddr;
 use x25519_dalek::StaticSecret;
 
 pub(super) struct Installer {
@@ -29,6 +32,10 @@ pub(super) struct Installer {
     /// The `inet` table, which guards the pods.
     table: TableKeeper,
     bridge_table: TableKeeper,
+    /// The tables that catch the probes, by family.
+    probe_tables: [(Family, TableKeeper); 2],
+    /// The pods' bridge at the last sync.
+    pub bridge: Option<Bridge>,
     settings_file: SettingsFile,
     /// The index of the bridge whose MAC address has been fixed.
     pinned_bridge: Option<u32>,
@@ -47,6 +54,15 @@ enum SettingsFile {
     Saved(EngineSettings),
 }
 
+/// What one sync knows about the host.
+pub(super) struct Observed {
+    pub network: Network,
+    pub engines: Engines,
+    pub servers: Vec<IpAddr>,
+    /// Whether the host's firewall lets the tunnel's packets pass if they are not tracked.
+    pub allows_untracked_tunnel: bool,
+}
+
 /// The step of an installation that failed.
 enum Failure {
     Rules(KernelError),
@@ -63,6 +79,9 @@ impl Installer {
             wireguard_peers: BTreeMap::new(),
             table: TableKeeper::new(&options.inventory, TableFamily::Inet, PODS_TABLE),
             bridge_table: TableKeeper::new(&options.inventory, TableFamily::Bridge, PODS_TABLE),
+            probe_tables: Family::ALL
+                .map(|family| (family, TableKeeper::new(&options.inventory, family.into(), PODS_TABLE))),
+            bridge: None,
             settings_file: SettingsFile::Unknown,
             pinned_bridge: None,
             is_clean: false,
@@ -74,23 +93,33 @@ impl Installer {
     }
 
     /// Applies the intent. Returns the condition if something is wrong.
-    pub fn sync(&mut self, intent: &Intent, network: &Network) -> Option<HostCondition> {
+    pub fn sync(&mut self, intent: &Intent, observed: &Observed) -> Option<HostCondition> {
+        let Observed { network, engines, .. } = observed;
+        self.bridge = None;
+        if let Some(removed) = engines.removed.as_ref().filter(|removed| removed.is_podman)
+            && let Err(error) = bridges::remove_unused_bridges(&removed.subnets)
+        {
+            tracing::debug!(%error, "cannot remove the bridge of podman's former network");
+        }
         match intent {
             Intent::Unknown => None,
-            Intent::On(plan) => match self.install(plan, network) {
-                Ok(bridge) => host_problems::find(plan, network, bridge.as_ref()),
+            Intent::On(plan) => match self.install(plan, observed) {
+                Ok(()) => {
+                    host_problems::find(plan, network, engines, self.bridge.as_ref(), self.options.manage_firewall)
+                }
                 Err(failure) => Some(failure.condition(plan.tunnel)),
             },
             Intent::Off => {
-                self.remove(network, &[]);
+                self.remove(observed, &[]);
                 None
             }
             Intent::Excluded { reason, encrypted } => {
-                self.remove(network, encrypted);
+                self.remove(observed, encrypted);
                 let message = format!("this node is not part of the pod network and cannot reach its pods: {reason}");
                 let condition = failing(CONDITION, "NoRange", &message, "see `fairlead network status`");
                 // On a host without containers in the network, that is only a warning.
-                Some(if bridges::has_engine_network(network) { condition } else { affecting(condition, []) })
+                let is_unused = bridges::engine_bridge_names(network, engines).is_empty();
+                Some(if is_unused { affecting(condition, []) } else { condition })
             }
         }
     }
@@ -105,30 +134,31 @@ impl Installer {
         self.key.as_ref().map(|key| wireguard::public_key(key).to_vec()).unwrap_or_default()
     }
 
-    fn remove(&mut self, network: &Network, encrypted: &[IpNet]) {
+    fn remove(&mut self, observed: &Observed, encrypted: &[IpNet]) {
         self.save(None);
-        if let Err(error) = self.remove_from_kernel(network, encrypted) {
+        if let Err(error) = self.remove_from_kernel(observed, encrypted) {
             tracing::warn!(%error, "cannot remove the pod network");
         }
     }
 
     /// The guard goes last, and only as far as nothing needs it.
-    fn remove_from_kernel(&mut self, network: &Network, encrypted: &[IpNet]) -> Result<(), KernelError> {
+    fn remove_from_kernel(&mut self, observed: &Observed, encrypted: &[IpNet]) -> Result<(), KernelError> {
         if !self.is_clean {
             remove_routes()?;
             self.bridge_table.sync(None)?;
+            self.probe_tables.iter_mut().try_for_each(|(_, table)| table.sync(None))?;
             self.is_clean = true;
         }
-        let remaining = rules::remaining_table(bridges::has_engine_network(network), encrypted);
+        let remaining =
+            rules::remaining_table(&bridges::engine_bridge_names(&observed.network, &observed.engines), encrypted);
         self.table.sync(remaining.as_ref())
     }
 
-    /// Installs the plan, and returns the pods' bridge if there is one.
-    fn install(&mut self, plan: &Plan, network: &Network) -> Result<Option<Bridge>, Failure> {
+    fn install(&mut self, plan: &Plan, observed: &Observed) -> Result<(), Failure> {
+        let network = &observed.network;
         self.is_clean = false;
         // The rules come first, so that no route exists without its guard.
-        let other_bridges = bridges::other_engine_bridges(plan, network);
-        let table = rules::table(plan, self.options.masquerade_all, &other_bridges);
+        let table = rules::table(plan, &describe_for_rules(plan, observed, self.options.masquerade_all));
         self.table.sync(Some(&table)).map_err(Failure::Rules)?;
 
         let mut routing = Routing::open().map_err(Failure::Tunnel)?;
@@ -145,13 +175,19 @@ impl Installer {
         let bridge_table = bridge.as_ref().map(|bridge| rules::bridge_table(plan, bridge));
         self.bridge_table.sync(bridge_table.as_ref()).map_err(Failure::Rules)?;
 
+        for (family, keeper) in &mut self.probe_tables {
+            let has_range = plan.cidrs.iter().any(|cidr| Family::from_ip(cidr.addr()) == *family);
+            let is_needed = has_range && self.options.probes.from_bridge;
+            keeper.sync(is_needed.then(|| probe::catcher::table(*family)).as_ref()).map_err(Failure::Rules)?;
+        }
+        self.bridge = bridge;
+
         self.save(Some(EngineSettings {
             cluster_cidrs: plan.cluster_cidrs.clone(),
             cidrs: plan.cidrs.clone(),
             mtu: plan.container_mtu(),
         }));
-        routed.map_err(|error| Failure::Route(error.to_string()))?;
-        Ok(bridge)
+        routed.map_err(|error| Failure::Route(error.to_string()))
     }
 
     /// Returns the pods' bridge, after fixing its MAC address.
@@ -203,6 +239,27 @@ impl Installer {
     }
 }
 
+fn describe_for_rules(plan: &Plan, observed: &Observed, masquerade_all: bool) -> rules::Host {
+    let Observed { network, engines, servers, allows_untracked_tunnel } = observed;
+    let is_bridge = |index| network.interfaces.get(&index).is_some_and(|interface| interface.is_bridge);
+    let is_bridged = |range: &&IpNet| {
+        network.addresses.iter().any(|own| is_bridge(own.interface) && range.contains(&own.net.addr()))
+    };
+
+    let routes = network.routes.iter().filter(|route| route.delivers && !route.gateways.is_empty());
+    let mut foreign_networks: Vec<IpNet> = routes.map(|route| route.destination).collect();
+    foreign_networks.extend(plan.peers.values().flat_map(|peer| &peer.subnets).map(IpNet::trunc));
+    foreign_networks.extend(servers.iter().chain(&network.resolvers).copied().map(IpNet::from));
+    rules::Host {
+        masquerade_all,
+        engine_bridges: bridges::engine_bridge_names(network, engines),
+        bridged_ranges: plan.cidrs.iter().filter(is_bridged).copied().collect(),
+        guest_bridges: bridges::guest_bridges(plan, network, engines),
+        foreign_networks,
+        allows_untracked_tunnel: *allows_untracked_tunnel,
+    }
+}
+
 impl Failure {
     fn condition(&self, tunnel: Tunnel) -> HostCondition {
         match self {
@@ -228,7 +285,7 @@ impl Failure {
     }
 }
 
-/// Removes the routes and the tunnel.
+/// Removes the routes, the tunnel and the probes' link.
 pub(crate) fn remove_routes() -> Result<(), KernelError> {
     let removed = Routing::open().and_then(|mut routing| routing.remove_all());
     removed.map_err(|source| KernelError::Netlink { what: "removing the pod network".to_owned(), source })

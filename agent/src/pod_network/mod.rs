@@ -1,27 +1,30 @@
 //! The pod network: routes, a tunnel and rules with which containers reach each other across hosts.
 //!
-//! `plan` and `rules` derive the desired state from the nodes in the view. The `task` has the `installer` apply it, at
-//! every change and periodically, and sends the servers a `report` about this host. `host_problems` and the `prober`
-//! judge the result, the latter with the tests in `health`.
+//! `plan` and `rules` derive the desired state from the nodes in the view and from the `engine_network`. The `task` has
+//! the `installer` apply it, at every change and periodically, and sends the servers a `report` about this host.
+//! `host_problems` and the tests in `probe` judge the result. `short_names` serves Docker's containers.
 //!
 //! Invariants:
 //! - Nothing on the host changes while the network is off, except that an engine's network that is left stays guarded.
 //! - The network stays as it is while the agent has no view, and when the agent stops.
 
 mod bridges;
+mod engine_network;
 mod engine_settings;
-mod health;
 mod host_problems;
 mod installer;
 mod plan;
 mod policy_routing;
-mod prober;
+mod probe;
 mod report;
 mod routing;
 mod rules;
+pub(crate) mod short_names;
 mod task;
 mod wireguard;
 
+pub use bridges::remove_unused_bridges;
+pub use engine_network::forget_engine_network;
 pub use engine_settings::EngineSettings;
 pub(crate) use installer::remove_routes;
 pub(crate) use task::{Inputs, PodNetwork};
@@ -40,10 +43,21 @@ pub(crate) struct Options {
     pub namespace: Option<PathBuf>,
     pub state_dir: PathBuf,
     pub masquerade_all: bool,
+    pub manage_firewall: bool,
+    pub probes: Probes,
     pub wireguard_endpoint: Option<SocketAddr>,
     pub wireguard_keepalive_seconds: u16,
     /// Where the tables are entered.
     pub inventory: Inventory,
+}
+
+/// Which probes the agent sends, besides those between the hosts.
+#[derive(Clone, Copy)]
+pub(crate) struct Probes {
+    /// Whether any enter the pods' bridge.
+    pub from_bridge: bool,
+    /// Whether these test the way to outside networks too.
+    pub outbound: bool,
 }
 
 /// Describes how the pod network carries packets to these addresses, for those that are in it.

@@ -79,6 +79,8 @@ pub(super) struct Peer {
     pub address: Option<IpAddr>,
     /// Its ranges in the families that this host can use.
     pub cidrs: Vec<IpNet>,
+    /// The networks of its own interfaces.
+    pub subnets: Vec<IpNet>,
     /// The MTU between the two hosts.
     pub path_mtu: u32,
 }
@@ -288,7 +290,7 @@ impl Plan {
         }
         let address = host.address_reachable_from(own);
         let path_mtu = known_mtu(&host.report).map_or(self.path_mtu, |mtu| mtu.min(self.path_mtu));
-        self.peers.insert(name.to_owned(), Peer { address, cidrs, path_mtu });
+        self.peers.insert(name.to_owned(), Peer { address, cidrs, subnets: host.subnets, path_mtu });
     }
 
     /// Routes the ranges of a peer through WireGuard, unless it has no key.

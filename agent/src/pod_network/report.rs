@@ -1,13 +1,14 @@
 //! Describes this host to the servers, which choose the pod ranges and pass on what other nodes need to reach it.
 
+use super::engine_network::Engines;
 use super::{Options, bridges};
 use crate::kernel::linux::{RouteSocket, sysctl};
 use crate::kernel::network::Network;
 use crate::kernel::snapshot::Link;
-use fairlead_proto::model::pod_network::{BRIDGE, normalize};
+use fairlead_proto::model::pod_network::normalize;
 use fairlead_proto::v1::PodNetworkReport;
 use ipnet::IpNet;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 
@@ -18,6 +19,7 @@ const DEFAULT_ROUTE_PREFIX: u8 = 3;
 pub(super) fn describe_host(
     options: &Options,
     network: &Network,
+    engines: &Engines,
     node_ips: &[IpAddr],
     public_key: Vec<u8>,
 ) -> io::Result<PodNetworkReport> {
@@ -27,8 +29,11 @@ pub(super) fn describe_host(
     // `normalize` drops what is invalid, and cuts the lists to the limits of a report.
     Ok(normalize(&PodNetworkReport {
         subnets: direct_subnets(network, &links, node_ips).iter().map(IpNet::to_string).collect(),
-        networks: networks_in_use(network).iter().map(IpNet::to_string).collect(),
-        bridge_cidrs: bridges::engine_subnets(network).map(|net| net.to_string()).collect(),
+        networks: networks_in_use(network, &bridges::engine_bridge_names(network, engines))
+            .iter()
+            .map(IpNet::to_string)
+            .collect(),
+        bridge_cidrs: bridges::engine_subnets(network, engines).iter().map(IpNet::to_string).collect(),
         // 0 means unknown. Nodes ignore it when they choose the network's MTU.
         mtu: link_mtu(network, &links, node_ips).unwrap_or(0),
         public_key,
@@ -50,10 +55,11 @@ fn direct_subnets(network: &Network, links: &BTreeMap<u32, Link>, node_ips: &[Ip
 }
 
 /// Returns the networks that the host has routes to, which a pod range must not overlap.
-fn networks_in_use(network: &Network) -> Vec<IpNet> {
+fn networks_in_use(network: &Network, pod_bridges: &BTreeSet<String>) -> Vec<IpNet> {
     let mut networks = Vec::new();
     for route in network.routes.iter().filter(|route| route.delivers) {
-        let is_for_pods_or_services = route.is_ours || network.name(route.interface) == Some(BRIDGE);
+        let is_for_pods_or_services =
+            route.is_ours || network.name(route.interface).is_some_and(|name| pod_bridges.contains(name));
         let is_default = route.destination.prefix_len() <= DEFAULT_ROUTE_PREFIX;
         // Single hosts come and go, as with a VPN's peers.
         let is_single_host = route.destination.prefix_len() == route.destination.max_prefix_len();

@@ -5,7 +5,8 @@ use super::policy_routing;
 use crate::kernel::linux::rtnetlink::{IfExists, Indexed, RouteFilter, RouteSocket, requests};
 use crate::kernel::linux::sysctl;
 use crate::kernel::snapshot::{
-    AddressEntry, Link, NeighborEntry, NeighborTable, NextHop, POD_ROUTE_PROTOCOL, RouteEntry, VxlanSettings,
+    AddressEntry, Link, NeighborEntry, NeighborTable, NextHop, POD_ROUTE_PROTOCOL, PROBE_PORT, RouteEntry,
+    VxlanSettings,
 };
 use crate::packet::Mac;
 use fairlead_proto::model::pod_network::{VXLAN_DEVICE, VXLAN_PORT, WIREGUARD_DEVICE};
@@ -98,11 +99,11 @@ impl Routing {
         results.into_iter().collect()
     }
 
-    /// Removes the routes, the routing rules and the tunnel.
+    /// Removes the routes, the routing rules and the devices.
     pub fn remove_all(&mut self) -> io::Result<()> {
         // This also runs on hosts that never had the pod network, so the protocol number alone is too little evidence.
         self.socket.remove_routes(POD_ROUTE_PROTOCOL, |route| route.metric == METRIC)?;
-        for name in [VXLAN_DEVICE, WIREGUARD_DEVICE] {
+        for name in [VXLAN_DEVICE, WIREGUARD_DEVICE, PROBE_PORT] {
             self.socket.delete(&requests::delete_link(name))?;
         }
         policy_routing::sync(&[])

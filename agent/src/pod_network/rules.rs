@@ -1,18 +1,25 @@
 //! The nftables rules of the pod network, which are the same in every data plane. Pure.
 
-use super::bridges::Bridge;
-use super::plan::{Plan, Tunnel};
+use super::bridges::{Bridge, GuestBridge};
+use super::plan::{Plan, Tunnel, Via};
+use super::probe;
 use crate::kernel::keeper::{Set, Table, TableChain};
 use crate::packet::format_mac;
 use crate::plan::Family;
-use crate::plan::host::ADMITTED_FLOW_MARK;
+use crate::plan::host::{ADMITTED_FLOW_MARK, OWN_FLOW_MARK};
 use crate::plan::iptables::rule::MASQUERADE_MARK;
 use crate::plan::nftables::set::family_name;
 use fairlead_proto::model::pod_network::BRIDGE;
 use ipnet::IpNet;
+use std::collections::BTreeSet;
+use std::net::IpAddr;
 
 /// After conntrack, and before destination NAT and the host's firewall.
 const EARLY: i32 = -140;
+/// Before conntrack.
+const RAW: i32 = -300;
+/// After destination NAT, which chooses the route again.
+const AFTER_DESTINATION_NAT: i32 = -90;
 /// Before the engines' masquerading.
 const BEFORE_SOURCE_NAT: i32 = 90;
 /// Before `br_netfilter`.
@@ -33,37 +40,137 @@ fn admit() -> String {
     format!("ct mark set ct mark | {ADMITTED_FLOW_MARK:#x}")
 }
 
+/// What the rules depend on besides the plan.
+#[derive(Default)]
+pub(super) struct Host {
+    pub masquerade_all: bool,
+    /// The names of the bridge of the engine's network.
+    pub engine_bridges: BTreeSet<String>,
+    /// The node's ranges in which a bridge has an address.
+    pub bridged_ranges: Vec<IpNet>,
+    /// A container on several networks may send through these too.
+    pub guest_bridges: Vec<GuestBridge>,
+    /// The networks and hosts that may lie in the pod network's range without being part of it.
+    pub foreign_networks: Vec<IpNet>,
+    /// Whether the host's firewall lets the tunnel's packets pass if they are not tracked.
+    pub allows_untracked_tunnel: bool,
+}
+
+/// Returns a set of networks for each family. They may overlap.
+fn network_sets(name: &str, networks: impl IntoIterator<Item = IpNet>) -> [Set; 2] {
+    let (ipv4, ipv6): (Vec<IpNet>, Vec<IpNet>) = networks.into_iter().partition(|net| net.addr().is_ipv4());
+    [
+        Set::new(&format!("ip-{name}"), "type ipv4_addr; flags interval;", outermost(ipv4)),
+        Set::new(&format!("ip6-{name}"), "type ipv6_addr; flags interval;", outermost(ipv6)),
+    ]
+}
+
+/// Leaves out the networks that lie in another.
+fn outermost(mut networks: Vec<IpNet>) -> Vec<IpNet> {
+    networks.sort_by_key(|net| (net.network(), net.prefix_len()));
+    networks.dedup_by(|later, earlier| earlier.contains(&*later));
+    networks
+}
+
+fn address_sets(name: &str, addresses: &BTreeSet<IpAddr>) -> [Set; 2] {
+    [
+        Set::new(&format!("ip-{name}"), "type ipv4_addr;", addresses.iter().filter(|ip| ip.is_ipv4())),
+        Set::new(&format!("ip6-{name}"), "type ipv6_addr;", addresses.iter().filter(|ip| ip.is_ipv6())),
+    ]
+}
+
+fn sets(plan: &Plan, host: &Host) -> Vec<Set> {
+    let guests = || host.guest_bridges.iter();
+    let gateway = |via: &Via| match via {
+        Via::Direct(gateway) | Via::Vxlan(gateway) => Some(*gateway),
+        Via::WireGuard => None,
+    };
+    let is_in_range = |net: &&IpNet| plan.cluster_cidrs.iter().any(|range| range.contains(*net));
+    let untracked_port = host.allows_untracked_tunnel.then_some(plan.tunnel.port());
+
+    let mut sets = Vec::new();
+    sets.extend(network_sets("pods", plan.peers.values().flat_map(|peer| &peer.cidrs).chain(&plan.cidrs).copied()));
+    sets.extend(address_sets("nodes", &plan.node_addresses));
+    sets.extend(address_sets("gateways", &plan.routes.values().filter_map(gateway).collect()));
+    sets.extend(network_sets("bridged", host.bridged_ranges.iter().copied()));
+    sets.extend(network_sets("foreign", host.foreign_networks.iter().filter(is_in_range).copied()));
+    sets.extend(network_sets("guests", guests().flat_map(|bridge| bridge.subnets.iter().copied())));
+    sets.push(Set::new("other-bridges", "type iface_index;", guests().map(|bridge| bridge.index)));
+    let outward = guests().filter(|bridge| bridge.leads_outward);
+    sets.push(Set::new("outward-bridges", "type iface_index;", outward.map(|bridge| bridge.index)));
+    sets.push(Set::new("untracked-ports", "type inet_service;", untracked_port));
+    sets
+}
+
 /// Returns the `inet` table. A change of a peer changes only elements of its sets.
-///
-/// `other_bridges` are those of the engines' other networks, which a container on several networks may send through.
-pub(super) fn table(plan: &Plan, masquerade_all: bool, other_bridges: &[u32]) -> Table {
-    let ranges = || plan.peers.values().flat_map(|peer| &peer.cidrs).chain(&plan.cidrs);
-    let nodes = || plan.node_addresses.iter();
-    let sets = vec![
-        Set::new("ip-pods", "type ipv4_addr; flags interval;", ranges().filter(|range| range.addr().is_ipv4())),
-        Set::new("ip6-pods", "type ipv6_addr; flags interval;", ranges().filter(|range| range.addr().is_ipv6())),
-        Set::new("ip-nodes", "type ipv4_addr;", nodes().filter(|ip| ip.is_ipv4())),
-        Set::new("ip6-nodes", "type ipv6_addr;", nodes().filter(|ip| ip.is_ipv6())),
-        Set::new("other-bridges", "type iface_index;", other_bridges),
-    ];
+pub(super) fn table(plan: &Plan, host: &Host) -> Table {
     let mut chains = vec![
+        TableChain::regular("refuse", refuse()),
+        TableChain::regular("by-gateway", by_gateway(plan)),
         TableChain::base("prerouting", "filter hook prerouting", EARLY, prerouting(plan)),
         TableChain::base("input", "filter hook input", EARLY, input(plan)),
-        TableChain::base("forward", "filter hook forward", EARLY, forward(plan)),
-        TableChain::base("source-nat", "nat hook postrouting", BEFORE_SOURCE_NAT, source_nat(plan, masquerade_all)),
+        TableChain::base("forward", "filter hook forward", EARLY, forward(plan, host)),
+        TableChain::base("output", "filter hook output", AFTER_DESTINATION_NAT, check_gateway(plan)),
+        TableChain::base(
+            "source-nat",
+            "nat hook postrouting",
+            BEFORE_SOURCE_NAT,
+            source_nat(plan, host.masquerade_all),
+        ),
     ];
+    if plan.tunnel != Tunnel::WireGuard {
+        // VXLAN gives each inner connection a source port of its own, so each would take two more entries.
+        let untrack = |side| FAMILIES.map(|ip| format!("udp dport @untracked-ports {ip} {side} @{ip}-nodes notrack"));
+        chains.push(TableChain::base("raw-prerouting", "filter hook prerouting", RAW, untrack("saddr").into()));
+        chains.push(TableChain::base("raw-output", "filter hook output", RAW, untrack("daddr").into()));
+    }
     if plan.tunnel == Tunnel::WireGuard {
         chains.push(TableChain::base("no-clear-text", "filter hook postrouting", EARLY, no_clear_text(plan)));
     }
-    Table { sets, chains }
+    Table { sets: sets(plan, host), chains }
+}
+
+/// Selects the packets for the pod network whose next hop lies outside it.
+fn check_gateway(plan: &Plan) -> Vec<String> {
+    let rule = |range: &IpNet| {
+        let ip = keyword(range);
+        // A packet that `br_netfilter` passes from port to port has no real route.
+        format!("{ip} daddr {range} {ip} daddr != @{ip}-bridged rt {ip} nexthop != {range} jump by-gateway")
+    };
+    plan.cluster_cidrs.iter().map(rule).collect()
+}
+
+/// Keeps packets for absent pods from the default gateway, where they would look like a scan of private networks.
+fn by_gateway(plan: &Plan) -> Vec<String> {
+    let mut rules = Vec::new();
+    for ip in FAMILIES {
+        rules.push(format!("rt {ip} nexthop @{ip}-gateways return"));
+        rules.push(format!("{ip} daddr @{ip}-foreign return"));
+        rules.push(format!("{ip} daddr @{ip}-nodes return"));
+    }
+    for own in &plan.cidrs {
+        rules.push(format!("{} daddr {own} goto refuse", keyword(own)));
+    }
+    // The route to another node is about to be repaired, so the sender should try again.
+    for ip in FAMILIES {
+        rules.push(format!("{ip} daddr @{ip}-pods drop"));
+    }
+    rules.push("goto refuse".to_owned());
+    rules
+}
+
+/// The kernel limits the rate of ICMP errors, but not that of resets. A UDP socket would ignore `host-unreachable`.
+fn refuse() -> Vec<String> {
+    vec!["meta l4proto tcp reject with tcp reset".to_owned(), "reject with icmpx type port-unreachable".to_owned()]
 }
 
 /// Returns what a host outside the network still needs of the table: the guard of an engine's network that is left, and
 /// that of the `encrypted` ranges.
-pub(super) fn remaining_table(has_bridge: bool, encrypted: &[IpNet]) -> Option<Table> {
+pub(super) fn remaining_table(engine_bridges: &BTreeSet<String>, encrypted: &[IpNet]) -> Option<Table> {
     let mut chains = Vec::new();
-    if has_bridge {
-        let guard = vec![KNOWN_CONNECTION.to_owned(), TRANSLATED.to_owned(), close_bridge()];
+    if !engine_bridges.is_empty() {
+        let mut guard = vec![KNOWN_CONNECTION.to_owned(), TRANSLATED.to_owned()];
+        guard.extend(engine_bridges.iter().map(|name| close_bridge(name)));
         chains.push(TableChain::base("forward", "filter hook forward", EARLY, guard));
     }
     if !encrypted.is_empty() {
@@ -74,8 +181,8 @@ pub(super) fn remaining_table(has_bridge: bool, encrypted: &[IpNet]) -> Option<T
 }
 
 /// The engine's network is made without the engine's own protection, and can outlast its range.
-fn close_bridge() -> String {
-    format!("oifname \"{BRIDGE}\" iifname != \"{BRIDGE}\" drop")
+fn close_bridge(name: &str) -> String {
+    format!("oifname \"{name}\" iifname != \"{name}\" drop")
 }
 
 /// Drops what would follow the default route, as to a deleted node's range. A host's own network in the range is spared.
@@ -134,14 +241,20 @@ fn input(plan: &Plan) -> Vec<String> {
     for own in &plan.cidrs {
         let icmp = if own.addr().is_ipv4() { "icmp" } else { "icmpv6" };
         rules.push(format!("{} daddr {} {icmp} type echo-request {}", keyword(own), own.network(), admit()));
+        rules.push(format!(
+            "{} daddr {} tcp dport {} reject with tcp reset",
+            keyword(own),
+            own.network(),
+            probe::TCP_PORT
+        ));
     }
     rules
 }
 
 /// Admits connections to pods, and keeps the bridge and the tunnel closed to everything else.
-fn forward(plan: &Plan) -> Vec<String> {
+fn forward(plan: &Plan, host: &Host) -> Vec<String> {
     let tunnel = plan.tunnel.device();
-    let mut rules = Vec::new();
+    let mut rules = check_gateway(plan);
     if plan.tunnel != Tunnel::WireGuard {
         // A container could send VXLAN to another node. Once masqueraded, that would seem to come from this node.
         let port = plan.tunnel.port();
@@ -156,17 +269,28 @@ fn forward(plan: &Plan) -> Vec<String> {
     }
     rules.push(KNOWN_CONNECTION.to_owned());
     rules.push(TRANSLATED.to_owned());
-    // The engine's isolation of its networks applies.
+    for ip in FAMILIES {
+        rules.push(format!("iif @outward-bridges {ip} saddr @{ip}-guests {ip} daddr @{ip}-pods {} accept", admit()));
+    }
+    // Otherwise the engine's isolation of its networks applies.
     rules.push("iif @other-bridges accept".to_owned());
     // The prerouting chain has already checked the sender of a packet for this node's pods.
     for own in &plan.cidrs {
         rules.push(format!("{} daddr {own} {} accept", keyword(own), admit()));
     }
-    rules.push(close_bridge());
+    // This one is closed before its first packet, even if the agent is stopped then.
+    let mut closed = host.engine_bridges.clone();
+    closed.insert(BRIDGE.to_owned());
+    rules.extend(closed.iter().map(|name| close_bridge(name)));
     // The tunnel is no way through this host to other networks.
     rules.push(format!("iifname \"{tunnel}\" drop"));
     for ip in FAMILIES {
         rules.push(format!("{ip} daddr @{ip}-pods {}", admit()));
+    }
+    // Where the agent has turned forwarding on, its guard would stop the pods' outbound traffic. The host's firewall
+    // still applies to that.
+    for own in &plan.cidrs {
+        rules.push(format!("{} saddr {own} ct mark set ct mark | {OWN_FLOW_MARK:#x}", keyword(own)));
     }
     rules
 }
@@ -188,6 +312,10 @@ fn source_nat(plan: &Plan, masquerade_all: bool) -> Vec<String> {
     for own in &plan.cidrs {
         let ip = keyword(own);
         rules.push(format!("{ip} saddr {own} {ip} daddr != @{ip}-pods fib daddr type unicast masquerade"));
+    }
+    // Only this host has a route to its other containers.
+    for ip in FAMILIES {
+        rules.push(format!("{ip} saddr @{ip}-guests {ip} daddr @{ip}-pods masquerade"));
     }
     // The reply to any other source would not return through the tunnel.
     let tunnel = plan.tunnel.device();
@@ -246,11 +374,13 @@ mod tests {
         for transport in [PodTransport::Auto, PodTransport::Wireguard] {
             let nodes = ["10.0.0.1/24", "10.0.0.2/24", "10.1.0.3/24"];
             let [before, after] =
-                [2, 3].map(|count| table(&plan_for(transport, &nodes[..count], |_, _| {}), false, &[]));
+                [2, 3].map(|count| table(&plan_for(transport, &nodes[..count], |_, _| {}), &Host::default()));
             let expected = "add element inet t ip-pods { 10.244.2.0/24 }\n\
                             add element inet t ip6-pods { fd00:244:0:2::/64 }\n\
                             add element inet t ip-nodes { 10.1.0.3 }\n";
-            assert_eq!(after.script(TableId { family: TableFamily::Inet, name: "t" }, Some(&before)), expected);
+            let script = after.script(TableId { family: TableFamily::Inet, name: "t" }, Some(&before));
+            let rest = script.strip_prefix(expected).expect(&script);
+            assert!(rest.lines().all(|line| line.starts_with("add element") && line.contains("-gateways")), "{rest}");
         }
     }
 }

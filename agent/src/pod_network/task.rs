@@ -1,22 +1,26 @@
 //! The task that keeps the pod network in line with the view and the host.
 
-use super::installer::Installer;
+use super::engine_network::{self, EngineObserver};
+use super::installer::{Installer, Observed};
 use super::plan::{self, Intent};
-use super::prober::{self, Applied};
-use super::{Options, bridges, report};
+use super::probe::{self, Applied};
+use super::{Options, bridges, report, short_names};
 use crate::host::conditions::Reporter;
 use crate::kernel::linux::spawn_in_namespace;
 use crate::kernel::network::Network;
 use crate::last_error::LastError;
 use crate::view::shared::{SharedView, Subscription};
 use crate::view::subscription::Interest;
+use crate::workload::containers::link::EngineLink;
+use crate::workload::containers::networks::EngineNetworks;
 use fairlead_proto::lock::MutexExt as _;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 /// How often the kernel is compared with the plan. Changes of links, addresses and routes are noticed at once.
@@ -27,12 +31,17 @@ const GUARD_INTERVAL: Duration = Duration::from_millis(500);
 const PAUSE_FACTOR: u32 = 5;
 const MIN_PAUSE: Duration = Duration::from_millis(20);
 const MAX_PAUSE: Duration = Duration::from_secs(2);
+/// How long the first report of a node without a range waits for the engines.
+const ENGINES_WAIT: Duration = Duration::from_secs(5);
 
 /// What the task reads.
 pub(crate) struct Inputs {
     pub shared: Arc<SharedView>,
     pub network: watch::Receiver<Network>,
     pub node_ip: watch::Receiver<IpAddr>,
+    pub engines: EngineLink,
+    /// Whether the host's firewall lets the tunnel's packets pass if they are not tracked.
+    pub allows_untracked_tunnel: watch::Receiver<bool>,
 }
 
 /// The task that keeps the network and reports on it.
@@ -45,6 +54,14 @@ pub(crate) struct PodNetwork {
     intent: Arc<Intent>,
     /// Shared with the blocking pool.
     installer: Arc<Mutex<Installer>>,
+    observer: Arc<Mutex<EngineObserver>>,
+    engine_networks: watch::Receiver<BTreeMap<PathBuf, EngineNetworks>>,
+    /// The containers' search domains at the last sync.
+    search_domains: BTreeSet<String>,
+    /// Whether the last sync found a sign of an engine's network.
+    has_engine_network: bool,
+    /// Until then, the report waits for the engines' first answers.
+    report_deadline: Option<Instant>,
     applied: watch::Sender<Applied>,
     sync_error: LastError,
     report_error: LastError,
@@ -57,7 +74,12 @@ impl PodNetwork {
         let mut task = Self {
             nodes: inputs.shared.follow(Interest::Nodes),
             installer: Arc::new(Mutex::new(Installer::new(options.clone()))),
-            applied: watch::Sender::new(Applied { intent: intent.clone(), problem: None }),
+            observer: Arc::new(Mutex::new(EngineObserver::new(inputs.engines.clone(), options.state_dir.clone()))),
+            engine_networks: inputs.engines.networks.subscribe(),
+            search_domains: BTreeSet::new(),
+            has_engine_network: false,
+            report_deadline: None,
+            applied: watch::Sender::new(Applied { intent: intent.clone(), bridge: None, problem: None }),
             intent,
             options,
             inputs,
@@ -66,13 +88,28 @@ impl PodNetwork {
             report_error: LastError::default(),
         };
         task.read_intent();
+        // The servers give a new node the range that its engine's network has, if its first report names that.
+        if !matches!(*task.intent, Intent::On(_) | Intent::Excluded { .. }) {
+            task.report_deadline = Some(Instant::now() + ENGINES_WAIT);
+        }
         task.sync().await;
         task
     }
 
     /// Runs until cancelled. Leaves the network in place.
     pub async fn run(mut self, cancel: CancellationToken) {
-        let probe = prober::run(self.options.clone(), self.applied.subscribe(), self.reporter.clone());
+        let probe = probe::run(
+            probe::Context {
+                options: self.options.clone(),
+                applied: self.applied.subscribe(),
+                network: self.inputs.network.clone(),
+                shared: self.inputs.shared.clone(),
+                reporter: self.reporter.clone(),
+            },
+            cancel.clone(),
+        );
+        let hidden =
+            short_names::report_hidden(self.inputs.engines.clone(), self.inputs.shared.clone(), self.reporter.clone());
         let keep = async {
             loop {
                 self.wait_until_due().await;
@@ -82,19 +119,27 @@ impl PodNetwork {
                 sleep(pause.clamp(MIN_PAUSE, MAX_PAUSE)).await;
             }
         };
-        cancel.run_until_cancelled(async { tokio::join!(keep, probe) }).await;
+        // The probes end by themselves, after they have left the bridge.
+        tokio::join!(cancel.run_until_cancelled(keep), cancel.run_until_cancelled(hidden), probe);
     }
 
     /// Returns when the next sync is due. A host that has nothing to do with the pod network is never polled.
     async fn wait_until_due(&mut self) {
         let is_on = matches!(*self.intent, Intent::On(_));
-        let has_bridge = bridges::has_engine_network(&self.inputs.network.borrow());
+        let mut has_scanned = self.inputs.engines.has_scanned.subscribe();
+        let deadline = self.report_deadline;
+        let engines_answer =
+            timeout_at(deadline.unwrap_or_else(Instant::now), has_scanned.wait_for(|is_done| *is_done));
         let drift = wait_for_drift(self.options.namespace.clone(), self.installer.clone());
         tokio::select! {
             () = self.nodes.changed() => self.read_intent(),
             Ok(()) = self.inputs.network.changed() => {}
             Ok(()) = self.inputs.node_ip.changed() => {}
-            () = sleep(SYNC_INTERVAL), if is_on || has_bridge => {}
+            Ok(()) = self.inputs.allows_untracked_tunnel.changed(), if is_on => {}
+            Ok(()) = self.engine_networks.changed() => {}
+            () = search_domains_change(&self.inputs.engines, &self.search_domains), if self.has_engine_network => {}
+            () = async { drop(engines_answer.await) }, if deadline.is_some() => self.report_deadline = None,
+            () = sleep(SYNC_INTERVAL), if is_on || self.has_engine_network => {}
             () = drift, if is_on => {}
         }
     }
@@ -114,30 +159,50 @@ impl PodNetwork {
         let installer = self.installer.clone();
         let intent = self.intent.clone();
         let options = self.options.clone();
+        let observer = self.observer.clone();
+        let servers = self.inputs.shared.cluster().servers.iter().map(SocketAddr::ip).collect();
+        let allows_untracked_tunnel = *self.inputs.allows_untracked_tunnel.borrow_and_update();
+        self.engine_networks.mark_unchanged();
+        self.search_domains = engine_network::search_domains(&self.inputs.engines);
         let work = move || {
+            let engines = observer.locked().observe();
+            let has_engine_network = !bridges::engine_bridge_names(&network, &engines).is_empty();
+            let observed = Observed { network, engines, servers, allows_untracked_tunnel };
             let mut installer = installer.locked();
-            let problem = installer.sync(&intent, &network);
-            let report = report::describe_host(&options, &network, &node_ips, installer.public_key());
-            (problem, report)
+            let problem = installer.sync(&intent, &observed);
+            let key = installer.public_key();
+            let report = report::describe_host(&options, &observed.network, &observed.engines, &node_ips, key);
+            (Applied { intent, bridge: installer.bridge.clone(), problem }, report, has_engine_network)
         };
 
         let synced = spawn_in_namespace(self.options.namespace.clone(), work).await;
         if let Some(error) = self.sync_error.update(&synced) {
             tracing::warn!(error, "cannot update the pod network");
         }
-        let Ok((problem, report)) = synced else { return };
+        let Ok((applied, report, has_engine_network)) = synced else { return };
+        self.has_engine_network = has_engine_network;
         if let Some(error) = self.report_error.update(&report) {
             tracing::warn!(error, "cannot describe the host for the pod network");
         }
-        if let Ok(report) = report {
+        if let Ok(report) = report
+            && self.report_deadline.is_none()
+        {
             self.reporter.set_pod_network(report);
         }
 
         // The prober starts a round at each change, so an outcome that is the same is not sent again.
-        let applied = Applied { intent: self.intent.clone(), problem };
         if !self.applied.borrow().is_same_as(&applied) {
             self.applied.send_replace(applied);
         }
+    }
+}
+
+/// Returns once the containers have other search domains than `known`.
+async fn search_domains_change(engines: &EngineLink, known: &BTreeSet<String>) {
+    let mut inventories = engines.inventories.subscribe();
+    while engine_network::search_domains(engines) == *known {
+        // `engines` holds a sender, so this cannot fail.
+        let _ = inventories.changed().await;
     }
 }
 
@@ -171,6 +236,8 @@ mod tests {
             namespace: Some("/nonexistent/namespace".into()),
             state_dir: "/nonexistent/state".into(),
             masquerade_all: false,
+            manage_firewall: true,
+            probes: super::super::Probes { from_bridge: true, outbound: true },
             wireguard_endpoint: None,
             wireguard_keepalive_seconds: 0,
             inventory: Default::default(),
@@ -179,6 +246,8 @@ mod tests {
             shared: Arc::new(SharedView::new(NodeView::default(), ClusterFacts::default())),
             network: watch::channel(Network::default()).1,
             node_ip: watch::channel(IpAddr::from([192, 0, 2, 1])).1,
+            engines: EngineLink::default(),
+            allows_untracked_tunnel: watch::channel(false).1,
         };
         let mut task = PodNetwork::open(options, inputs, Reporter::default()).await;
         task.sync().await;

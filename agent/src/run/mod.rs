@@ -201,7 +201,7 @@ pub async fn cleanup(chain_prefix: &str, state_dir: &Path) -> Result<(), AgentEr
         crate::pod_network::remove_routes()?;
         host::undo_settings(&state_dir)?;
         // A chain that another program keeps from being removed is no reason to leave the data plane installed.
-        let removed = keeper::remove_all();
+        let removed = host::firewall::isolation::sync(false).and(keeper::remove_all());
         modes::clean_all(None, &names, &previous_prefixes)?;
         Ok(removed?)
     })

@@ -122,7 +122,9 @@ impl Startup {
         };
         tasks.spawn_infallible("hangs", host::hangs::report(host.reporter(), cancel.clone()));
         let engines = EngineLink::default();
-        pod_network::start(&config, &options, &shared, &host, &inventory, &mut tasks, &cancel).await;
+        if let Some(task) = pod_network::open(&config, &options, &shared, &host, &engines, &inventory).await {
+            tasks.spawn_infallible("pod network", task.run(cancel.clone()));
+        }
         shared.set_dns_address(dns.listener);
         if let Some(address) = dns.node_local {
             let address = address.with_inventory(inventory.clone());

@@ -85,6 +85,10 @@ pub struct AgentArgs {
     /// Test Service paths through this and other nodes with TCP handshakes that no application sees [default: on]
     #[arg(long, env = "FAIRLEAD_PATH_PROBES")]
     path_probes: Option<PathProbes>,
+    /// Test that the host's rules let the pod network's containers reach outside networks. Turn it off where a firewall
+    /// is meant to stop them [default: on]
+    #[arg(long, env = "FAIRLEAD_OUTBOUND_PROBES")]
+    outbound_probes: Option<OutboundProbes>,
     /// ARP or NDP frames per second and IP family that announce or probe LoadBalancer addresses, from 5 to 10000
     /// [default: 40]
     #[arg(long, env = "FAIRLEAD_ANNOUNCE_RATE", value_name = "NUMBER")]
@@ -202,6 +206,16 @@ enum PathProbes {
     Off,
 }
 
+/// Whether the agent tests the pods' way to outside networks.
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+enum OutboundProbes {
+    /// Probe continuously. The probes do not leave the host
+    On,
+    /// Send no such probes
+    Off,
+}
+
 #[derive(Subcommand)]
 enum AgentCommand {
     /// Remove the rules, sets, virtual servers, addresses and routes that the agent created on this host, and restore
@@ -315,6 +329,7 @@ fn run_options(args: &AgentArgs, file: &AgentArgs) -> anyhow::Result<RunOptions>
     options.manage_network = args.host_network.or(file.host_network) != Some(HostChanges::Off);
     options.monitor_hosts = args.host_monitor.or(file.host_monitor) != Some(HostMonitor::Off);
     options.probe_paths = args.path_probes.or(file.path_probes) != Some(PathProbes::Off);
+    options.probe_outbound = args.outbound_probes.or(file.outbound_probes) != Some(OutboundProbes::Off);
     options.announce_rate = args.announce_rate.or(file.announce_rate).unwrap_or(options.announce_rate);
     options.wireguard_endpoint = args.wireguard_endpoint.or(file.wireguard_endpoint);
     options.wireguard_keepalive_seconds = args.wireguard_keepalive.or(file.wireguard_keepalive).unwrap_or(0);

@@ -18,6 +18,10 @@ pub const WIREGUARD_DEVICE: &str = "fairlead-wg";
 pub const CONDITION: &str = "PodNetworkAvailable";
 /// The reason of the firewall\'s condition if a rule stops traffic between pods.
 pub const BLOCKED_REASON: &str = "PodsBlocked";
+/// The reasons of a node that fails to reach most other nodes. They may be the ones at fault.
+pub const ISOLATED_REASONS: [&str; 2] = ["Unreachable", "FullSizeLost"];
+/// The reason of a node that reaches most other nodes, but not the one that its message names.
+pub const PEER_REASON: &str = "PeerUnreachable";
 /// The UDP port of VXLAN.
 pub const VXLAN_PORT: u16 = 7472;
 /// The UDP port of WireGuard.

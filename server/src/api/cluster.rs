@@ -11,7 +11,6 @@ use crate::raft::membership::describe_member_outside_raft;
 use crate::raft::{Consensus, ReadError};
 use crate::sync::session::Sessions;
 use fairlead_proto::internal::v1::DriftRequest;
-use fairlead_proto::model::host::stored_report;
 use fairlead_proto::model::{Key, path};
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::v1::{
@@ -146,7 +145,7 @@ impl cluster_server::Cluster for ClusterService {
         members.sort_by(|left, right| left.name.cmp(&right.name));
         let mut progress = self.nodes.overview().await;
         for node in &mut progress.nodes {
-            node.host_conditions = snapshot.state.node(&node.name).map(stored_report).unwrap_or_default().conditions;
+            node.host_conditions = super::pod_network_faults::conditions_of(&snapshot.state, &node.name);
         }
         // Several members can raise the same alarm; report it once.
         let alarms = members.iter().flat_map(|member| &member.alarms).chain(&progress.alarms).cloned();

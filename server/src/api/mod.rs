@@ -26,6 +26,7 @@ pub mod member_headers;
 pub mod members;
 mod network;
 pub mod objects;
+mod pod_network_faults;
 mod pool_status;
 mod revocations;
 mod role_bindings;

@@ -3,7 +3,7 @@
 use crate::api::access::{AccessService, truncate_for_log};
 use crate::api::guard::caller;
 use crate::api::idempotency::IdempotencyKey;
-use crate::api::status;
+use crate::api::{pod_network_faults, status};
 use crate::machine::State;
 use crate::machine::pod_network::{held_ranges, settings};
 use fairlead_proto::internal::v1::command;
@@ -75,7 +75,7 @@ fn describe(state: &State) -> PodNetworkStatus {
     for node in state.nodes() {
         let name = node.metadata.as_ref().map(|metadata| metadata.name.clone()).unwrap_or_default();
         let cidrs = node.spec.as_ref().map(|spec| spec.pod_cidrs.clone()).unwrap_or_default();
-        let (problem, message) = match settings.enabled.then(|| health(node, state.is_live(&name))) {
+        let (problem, message) = match settings.enabled.then(|| health(state, &name, node)) {
             None => Default::default(),
             Some(Ok(message)) => (String::new(), message),
             Some(Err(problem)) => (problem, String::new()),
@@ -86,7 +86,7 @@ fn describe(state: &State) -> PodNetworkStatus {
 }
 
 /// Returns what a node's agent has verified, or what is wrong.
-fn health(node: &Node, is_live: bool) -> Result<String, String> {
+fn health(state: &State, name: &str, node: &Node) -> Result<String, String> {
     let report = host::stored_report(node);
     let network = pod_network::of_node(node).filter(|_| report.pod_network.is_some());
     let network =
@@ -94,10 +94,16 @@ fn health(node: &Node, is_live: bool) -> Result<String, String> {
     if !network.problem.is_empty() {
         return Err(network.problem);
     }
-    // The network's probes end at the other node, so they pass a firewall that stops forwarding to pods.
-    let blocked = report.conditions.iter().find(|condition| condition.reason == pod_network::BLOCKED_REASON);
-    let own = report.conditions.iter().find(|condition| condition.r#type == pod_network::CONDITION);
-    match blocked.or(own).cloned().filter(|_| is_live).ok_or("its agent has not reported on the pod network")? {
+    let conditions = pod_network_faults::conditions_of(state, name);
+    // The firewall's condition comes first, because it names the rule.
+    let blocked = conditions.iter().find(|condition| condition.reason == pod_network::BLOCKED_REASON);
+    let own = conditions.iter().find(|condition| condition.r#type == pod_network::CONDITION);
+    match blocked
+        .or(own)
+        .cloned()
+        .filter(|_| state.is_live(name))
+        .ok_or("its agent has not reported on the pod network")?
+    {
         condition if condition.state() == HostConditionState::Ok => Ok(condition.message),
         condition if condition.fix.is_empty() => Err(condition.message),
         condition => Err(format!("{}; fix: {}", condition.message, condition.fix)),

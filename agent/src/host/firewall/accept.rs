@@ -3,10 +3,11 @@
 //! A packet must be accepted by every table on its way, so an accept in Fairlead's own nftables table would not override a
 //! DROP policy in iptables. The chain is therefore in iptables' filter table, in all modes.
 
-use crate::kernel::catalog::ACCEPT_CHAINS;
+use crate::kernel::catalog::{ACCEPT_CHAINS, DOCKER_RAW_CHAIN};
 use crate::kernel::keeper::{Chain, Jump, Listing, Position, restore_input};
 use crate::plan::host::{ACCEPT_CHAIN, ADMITTED_FLOW_MARK, SERVICE_FLOW_MARK};
-use fairlead_proto::model::pod_network::BRIDGE;
+use fairlead_proto::model::pod_network::{BRIDGE, VXLAN_PORT};
+use ipnet::IpNet;
 
 /// The built-in chains that can jump to the accept chain.
 pub const BUILT_IN: [&str; 2] = ["INPUT", "FORWARD"];
@@ -35,6 +36,28 @@ pub(super) fn ipv6_bridge_rules(listing: &Listing) -> Vec<String> {
         rules.push(format!("-d {outside} -i {BRIDGE} -m addrtype ! --dst-type LOCAL -j ACCEPT"));
     }
     rules
+}
+
+/// Returns the rule for the pod network's VXLAN packets. The agent exempts only those of nodes from tracking.
+pub(super) fn untracked_tunnel_rule() -> String {
+    format!("-p udp -m udp --dport {VXLAN_PORT} -m conntrack --ctstate UNTRACKED -j ACCEPT")
+}
+
+/// Returns the chain for the `raw` table, if Docker drops packets for the pods there. `subnets` are those of its bridge.
+///
+/// Docker 28 does so for each container of a network that an earlier version has created, and a network's options cannot
+/// be changed. The pod network's own rules guard the containers instead.
+pub(super) fn docker_raw_chain(listing: &Listing, subnets: &[IpNet]) -> Option<Chain> {
+    let from_elsewhere = format!("! -i {BRIDGE} ");
+    let is_protection = |rule: &&str| rule.contains(&from_elsewhere) && rule.ends_with("-j DROP");
+    // The chain stays once it exists, so that it is there when the next container starts.
+    let is_needed = listing.has_chain(DOCKER_RAW_CHAIN) || listing.rules("PREROUTING").iter().any(is_protection);
+    let position = Position::BeforeForeignRules { chain_prefix: None };
+    (is_needed && !subnets.is_empty()).then(|| Chain {
+        name: DOCKER_RAW_CHAIN,
+        rules: subnets.iter().map(|subnet| format!("-d {subnet} -j ACCEPT")).collect(),
+        jumps: vec![Jump { from: "PREROUTING", matches: String::new(), position }],
+    })
 }
 
 /// Returns the chain that [`plan`] installs, with `more_rules` at its end, or `None` if no built-in chain needs it.
@@ -100,6 +123,14 @@ mod tests {
     fn leaves_the_bridge_to_a_docker_that_manages_ipv6() {
         assert_eq!(ipv6_bridge_rules(&Listing("-A FORWARD -j ufw6-before-forward\n".into())).len(), 3);
         assert!(ipv6_bridge_rules(&Listing("-A FORWARD -j DOCKER-USER\n".into())).is_empty());
+    }
+
+    #[test]
+    fn overrides_only_a_docker_that_protects_the_pods_bridge() {
+        let subnets = ["10.244.1.0/24".parse().unwrap()];
+        let chain = |rule: &str| docker_raw_chain(&Listing(format!("-A PREROUTING {rule}\n")), &subnets);
+        assert_eq!(chain("-d 172.17.0.2/32 ! -i docker0 -j DROP"), None);
+        assert_eq!(chain("-d 10.244.1.2/32 ! -i fairlead0 -j DROP").unwrap().rules, ["-d 10.244.1.0/24 -j ACCEPT"]);
     }
 
     #[test]

@@ -1,19 +1,24 @@
-//! Keeps the chain that `accept` plans in each of the host's filter tables, in the calling thread's network namespace.
+//! Keeps the rules that `accept` and `isolation` plan in the host's tables, in the calling thread's network namespace.
 
 use crate::host::Options;
-use crate::host::firewall::accept;
+use crate::host::firewall::{accept, isolation};
+use crate::host::netlink_error;
 use crate::kernel::KernelError;
-use crate::kernel::catalog::ACCEPT_CHAINS;
-use crate::kernel::keeper::{self, ChainKeeper, IptablesTable};
+use crate::kernel::catalog::{ACCEPT_CHAINS, DOCKER_RAW_CHAINS, PODS_TABLE};
+use crate::kernel::keeper::{self, ChainKeeper, IptablesTable, TableFamily, TableId};
+use crate::kernel::linux::RouteSocket;
 use crate::plan::Family;
 use crate::plan::host::ACCEPT_CHAIN;
 use fairlead_proto::model::pod_network::BRIDGE;
+use ipnet::IpNet;
 use std::collections::BTreeMap;
 
 pub(super) struct AcceptChains {
     options: Options,
     /// By the name of the program that manages the table.
     keepers: BTreeMap<String, ChainKeeper>,
+    /// The same for the `raw` tables.
+    raw_keepers: BTreeMap<String, ChainKeeper>,
     /// Until this run has programmed the data plane, that of an earlier version may mark connections in its own way. A
     /// chain that exists then keeps its rules.
     pub is_data_plane_current: bool,
@@ -21,7 +26,7 @@ pub(super) struct AcceptChains {
 
 impl AcceptChains {
     pub fn new(options: Options) -> Self {
-        Self { options, keepers: BTreeMap::new(), is_data_plane_current: false }
+        Self { options, keepers: BTreeMap::new(), raw_keepers: BTreeMap::new(), is_data_plane_current: false }
     }
 
     /// Returns the first error. One failure does not keep the other tables from being updated. Blocks.
@@ -29,14 +34,34 @@ impl AcceptChains {
         let tables = keeper::iptables_tables(ACCEPT_CHAINS.table)?;
         // A table that is gone has no firewall left to open.
         self.keepers.retain(|program, _| tables.iter().any(|table| table.program() == *program));
+        // A kernel that cannot be asked has no nftables, and so no pod network.
+        let has_pods = keeper::table_exists(TableId { family: TableFamily::Inet, name: PODS_TABLE }).unwrap_or(false);
         let mut result = Ok(());
         for table in tables {
-            result = result.and(self.sync_table(table));
+            result = result.and(self.sync_table(table, has_pods));
         }
-        result
+        result.and(self.sync_raw_tables(has_pods)).and(isolation::sync(self.options.manage_firewall))
     }
 
-    fn sync_table(&mut self, table: IptablesTable) -> Result<(), KernelError> {
+    fn sync_raw_tables(&mut self, has_pods: bool) -> Result<(), KernelError> {
+        let has_bridge = nix::net::if_::if_nametoindex(BRIDGE).is_ok();
+        if !has_bridge && self.raw_keepers.is_empty() {
+            return Ok(());
+        }
+        let subnets = if has_pods && self.options.manage_firewall { bridge_subnets()? } else { Vec::new() };
+        for table in keeper::iptables_tables(DOCKER_RAW_CHAINS.table)? {
+            let program = table.program();
+            let new = || ChainKeeper::new(&self.options.inventory, &DOCKER_RAW_CHAINS, &program);
+            let keeper = self.raw_keepers.entry(program.clone()).or_insert_with(new);
+            let Ok(listing) = keeper.list() else { continue };
+            let of_family = subnets.iter().copied().filter(|subnet| Family::from_ip(subnet.addr()) == table.family);
+            let chain = accept::docker_raw_chain(&listing, &Vec::from_iter(of_family));
+            keeper.sync_from(listing, chain.as_slice())?;
+        }
+        Ok(())
+    }
+
+    fn sync_table(&mut self, table: IptablesTable, has_pods: bool) -> Result<(), KernelError> {
         let opened = self.chains_to_open();
         let program = table.program();
         let new = || ChainKeeper::new(&self.options.inventory, &ACCEPT_CHAINS, &program);
@@ -45,7 +70,8 @@ impl AcceptChains {
         let Ok(listing) = keeper.list() else { return Ok(()) };
 
         let has_ipv6_pods = table.family == Family::V6 && nix::net::if_::if_nametoindex(BRIDGE).is_ok();
-        let more_rules = if has_ipv6_pods { accept::ipv6_bridge_rules(&listing) } else { Vec::new() };
+        let mut more_rules = if has_ipv6_pods { accept::ipv6_bridge_rules(&listing) } else { Vec::new() };
+        more_rules.extend(has_pods.then(accept::untracked_tunnel_rule));
         let mut chain = accept::chain(&listing, opened, &self.options.chain_prefix, more_rules);
         let installed_rules = listing.rules(ACCEPT_CHAIN);
         if let Some(chain) = &mut chain
@@ -72,4 +98,16 @@ impl AcceptChains {
             &accept::BUILT_IN
         }
     }
+}
+
+/// Returns the subnets of Docker's bridge for the pod network.
+fn bridge_subnets() -> Result<Vec<IpNet>, KernelError> {
+    let read = || {
+        let mut socket = RouteSocket::open()?;
+        let Some(bridge) = socket.link(BRIDGE)? else { return Ok(Vec::new()) };
+        let mut addresses = socket.addresses()?;
+        addresses.retain(|address| address.interface == bridge.index && address.is_usable_by_other_hosts());
+        Ok(addresses.iter().map(|address| address.net.trunc()).collect())
+    };
+    read().map_err(|source| netlink_error("reading the pods' bridge", source))
 }

@@ -6,6 +6,7 @@
 
 pub mod accept;
 mod accept_chains;
+pub(crate) mod isolation;
 pub mod probes;
 pub(super) mod programs;
 
@@ -236,6 +237,7 @@ impl Firewall {
 
         let reporter = self.reporter.clone();
         let evaluate = move || {
+            reporter.set_allows_untracked_tunnel(probes::allows_untracked_tunnel(&context, &rules.all));
             let condition = probes::condition(&samples, &rules.all, &rules.native, is_partial);
             if condition.state() == HostConditionState::Failing {
                 reporter.set_blocked_only_internally(probes::blocked_only_internally(
@@ -271,10 +273,12 @@ impl Firewall {
     }
 }
 
-/// Removes the accept chain from every filter table of this thread's network namespace.
+/// Removes every rule that accepts traffic ahead of the host's, in this thread's network namespace.
 ///
 /// # Errors
 /// The first removal that fails.
 pub fn remove_accept_chains() -> Result<(), KernelError> {
+    isolation::sync(false)?;
+    keeper::remove_chains(&catalog::DOCKER_RAW_CHAINS)?;
     keeper::remove_chains(&catalog::ACCEPT_CHAINS)
 }

@@ -6,6 +6,7 @@ use crate::host::usage::{Sample, Target, Usage};
 use crate::kernel::network::Network;
 use crate::plan::Family;
 use crate::plan::published::{PublishedPort, PublishedPorts};
+use crate::plan::service::Protocol;
 use fairlead_proto::model::pod_network;
 use fairlead_proto::v1::{HostCondition, HostConditionState};
 use fairlead_proto::view::NamespacedName;
@@ -229,6 +230,18 @@ impl Context {
     }
 }
 
+/// Returns whether the pod network's VXLAN packets certainly pass in both directions if they are not tracked. A firewall
+/// that admits them by their conntrack mark or state would not let them.
+pub(super) fn allows_untracked_tunnel(context: &Context, rules: &Ruleset) -> bool {
+    let Some(own) = context.node_ips.first().copied() else { return false };
+    let Some(peer) = context.peer(own) else { return false };
+    let to = |ip| (Protocol::Udp, SocketAddr::new(ip, pod_network::VXLAN_PORT));
+    // The source is left unknown, because any node may be the sender.
+    let incoming = Packet { translated: false, ..context.inbound(to(own)) };
+    let outgoing = Packet { translated: false, source: Some(own), ..context.packet(to(peer)) };
+    rules.passes_untracked(Hook::Input, &incoming) && rules.passes_untracked(Hook::Output, &outgoing)
+}
+
 /// Evaluates the probes and returns the firewall condition. `is_partial` is set if some Services have no probes.
 #[must_use]
 pub fn condition(probes: &[Probe], all: &Ruleset, native: &Ruleset, is_partial: bool) -> HostCondition {
@@ -316,12 +329,26 @@ mod tests {
     }
 
     #[test]
+    fn tunnel_stays_tracked_if_the_firewall_may_need_that() {
+        let allows = |dump: &str| {
+            let peers = ips(&["10.0.0.12"]).into_iter().collect();
+            let context = Context { node_ips: facts().node_ips, peers, ..Context::default() };
+            let mut rules = Ruleset::default();
+            rules.add_iptables("iptables", false, &format!("*filter\n{dump}COMMIT\n"));
+            allows_untracked_tunnel(&context, &rules)
+        };
+        assert!(allows(":INPUT ACCEPT [0:0]\n-A INPUT -m conntrack --ctstate INVALID -j DROP\n"));
+        assert!(allows(&format!("{CLOSED}-A INPUT -p udp -m udp --dport 7472 -j ACCEPT\n")));
+        assert!(!allows(&format!("{CLOSED}{ACCEPT}")));
+        assert!(!allows(":OUTPUT DROP [0:0]\n-A OUTPUT -m conntrack --ctstate NEW -j ACCEPT\n"));
+    }
+
+    #[test]
     fn blocked_pod_traffic_has_its_own_reason_whatever_it_is_called() {
         let mut rules = Ruleset::default();
         rules.add_iptables("iptables", false, &format!("*filter\n{CLOSED}COMMIT\n"));
         let reason = |description, is_between_pods| {
-            let packet =
-                Context::default().packet((crate::plan::service::Protocol::Tcp, "10.244.1.2:80".parse().unwrap()));
+            let packet = Context::default().packet((Protocol::Tcp, "10.244.1.2:80".parse().unwrap()));
             let service = NamespacedName::new("default", "web");
             let probe =
                 Probe { service, description, hook: Hook::Forward, packet, native_only: false, is_between_pods };

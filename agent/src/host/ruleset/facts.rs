@@ -5,8 +5,8 @@ use std::net::IpAddr;
 
 use super::Packet;
 use super::model::{
-    Base, Condition, Family, Field, STATE_ESTABLISHED, STATE_NEW, STATUS_DNAT, Side, Stage, TCP_ACK, TCP_SYN,
-    TRANSLATED_MARK, address_bits,
+    Base, Condition, Family, Field, STATE_ESTABLISHED, STATE_NEW, STATE_UNTRACKED, STATUS_DNAT, Side, Stage, TCP_ACK,
+    TCP_SYN, TRANSLATED_MARK, address_bits,
 };
 
 /// A truth value of three-valued logic. In this order, "and" is the minimum and "or" is the maximum.
@@ -62,6 +62,8 @@ pub struct Facts<'a> {
     pub base: Base,
     /// An earlier rule may have exempted the packet from connection tracking.
     pub maybe_untracked: bool,
+    /// Fairlead's own rules have exempted it.
+    pub is_untracked: bool,
     /// The source is an address of this host. If it is unknown, it is neither loopback nor link-local.
     pub from_host: bool,
 }
@@ -133,6 +135,8 @@ impl Facts<'_> {
             Field::TcpFlags if packet.established => Bits::one_flag(TCP_ACK, true),
             // A SYN may carry the two ECN flags.
             Field::TcpFlags => Bits { ones: TCP_SYN, unknown: 0xc0 },
+            Field::State if self.is_untracked => Bits::exactly(STATE_UNTRACKED),
+            Field::Status | Field::ConnectionMark if self.is_untracked => Bits::exactly(0),
             Field::State | Field::Status | Field::ConnectionMark if no_conntrack => Bits::WORD,
             Field::State => Bits::exactly(if packet.established { STATE_ESTABLISHED } else { STATE_NEW }),
             Field::Status | Field::ConnectionMark if self.awaits_dnat() => Bits::WORD,

@@ -43,6 +43,16 @@ pub enum Hook {
     Output,
 }
 
+impl Hook {
+    fn stages(self) -> &'static [Stage] {
+        match self {
+            Self::Input => &[Stage::Prerouting, Stage::Input],
+            Self::Forward => &[Stage::Prerouting, Stage::Forward],
+            Self::Output => &[Stage::Output],
+        }
+    }
+}
+
 /// What is known about a packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Packet {
@@ -183,21 +193,35 @@ impl Ruleset {
         opening.clone()
     }
 
+    /// Returns whether `packet` certainly passes `hook` if it is not tracked.
+    pub(crate) fn passes_untracked(&self, hook: Hook, packet: &Packet) -> bool {
+        let mut budget = MAX_STEPS;
+        // NAT chains do not see such a packet.
+        let filters = self.base_chains(hook.stages(), packet).into_iter().filter(|entry| !entry.base.nat);
+        // The pod network's own table admits the tunnel by a set of addresses, which this evaluation does not know.
+        let mut filters = filters.filter(|entry| entry.table.name != crate::kernel::catalog::PODS_TABLE);
+        filters.all(|entry| {
+            let from_host = matches!(hook, Hook::Output);
+            let facts = Facts { packet, base: entry.base, maybe_untracked: true, is_untracked: true, from_host };
+            let outcome = self.walk(entry, facts, &mut budget);
+            !outcome.may_drop && !outcome.is_incomplete
+        })
+    }
+
     /// Returns the first [`MAX_CULPRITS`] base chains that certainly stop `packet` at `hook`.
     fn culprits(&self, hook: Hook, packet: &Packet) -> Vec<Culprit> {
-        let stages: &[Stage] = match hook {
-            Hook::Input => &[Stage::Prerouting, Stage::Input],
-            Hook::Forward => &[Stage::Prerouting, Stage::Forward],
-            Hook::Output => &[Stage::Output],
-        };
         let (mut budget, mut maybe_untracked) = (MAX_STEPS, false);
         let mut culprits = Vec::new();
-        for entry @ Entry { table, chain, base } in self.base_chains(stages, packet) {
+        for entry @ Entry { table, chain, base } in self.base_chains(hook.stages(), packet) {
             // A connection is translated only once, and NAT chains on the input hook only change the source.
             if base.nat && (packet.translated || base.stage == Stage::Input) {
                 continue;
             }
-            let outcome = self.walk(entry, Facts { packet, base, maybe_untracked, from_host: false }, &mut budget);
+            let outcome = self.walk(
+                entry,
+                Facts { packet, base, maybe_untracked, is_untracked: false, from_host: false },
+                &mut budget,
+            );
             if !outcome.rewrites.is_empty() || culprits.len() == MAX_CULPRITS {
                 break;
             }
@@ -222,7 +246,7 @@ impl Ruleset {
             if !base.may_precede_dnat() || decided_at.is_some_and(|order| order < base.order()) {
                 break;
             }
-            let facts = Facts { packet, base, maybe_untracked: false, from_host: true };
+            let facts = Facts { packet, base, maybe_untracked: false, is_untracked: false, from_host: true };
             let mut outcome = self.walk(entry, facts, &mut budget);
             if outcome.may_untrack {
                 return None;

@@ -14,6 +14,7 @@ pub const TRANSLATED_MARK: u128 = crate::plan::host::ADMITTED_FLOW_MARK as u128;
 
 pub const STATE_ESTABLISHED: u128 = 2;
 pub const STATE_NEW: u128 = 8;
+pub const STATE_UNTRACKED: u128 = 64;
 pub const STATUS_DNAT: u128 = 0x20;
 pub const TCP_SYN: u128 = 2;
 pub const TCP_ACK: u128 = 0x10;
@@ -193,7 +194,7 @@ impl Field {
             (Self::Protocol, "tcp") => Some(6),
             (Self::Protocol, "udp") => Some(17),
             (Self::Protocol, "sctp") => Some(132),
-            (Self::State, "untracked") => Some(64),
+            (Self::State, "untracked") => Some(STATE_UNTRACKED),
             (Self::State, _) => flag(&["invalid", "established", "related", "new"]),
             (Self::Status, _) => flag(&["expected", "seen-reply", "assured", "confirmed", "snat", "dnat"]),
             (Self::TcpFlags, "all") => Some(0x3f),

@@ -34,6 +34,8 @@ pub struct Outcome<'a> {
     pub may_accept: bool,
     pub may_drop: bool,
     pub may_untrack: bool,
+    /// Whether the packet may meet a rule that is not understood.
+    pub is_incomplete: bool,
     /// The destinations that the packet may be rewritten to. `None` means an unknown destination.
     pub rewrites: BTreeSet<Option<SocketAddr>>,
     /// The rule that stops whatever earlier rules left undecided. `None` if the policy does.
@@ -173,6 +175,7 @@ impl<'a> Walk<'a, '_> {
 
     /// Records that anything may happen.
     fn give_up(&mut self) {
+        self.outcome.is_incomplete = true;
         self.outcome.may_accept = true;
         if self.facts.base.nat {
             self.outcome.rewrites.insert(None);

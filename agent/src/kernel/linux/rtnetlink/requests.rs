@@ -6,7 +6,7 @@ use crate::plan::Family;
 use netlink_packet_core::{DefaultNla, Emitable, NLM_F_APPEND, NLM_F_CREATE, NLM_F_EXCL, NLM_F_REPLACE};
 use netlink_packet_route::address::{AddressAttribute, AddressHeader, AddressMessage};
 use netlink_packet_route::link::{
-    InfoData, InfoKind, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, LinkProtoInfoBridge,
+    InfoData, InfoKind, InfoVeth, InfoVxlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, LinkProtoInfoBridge,
 };
 use netlink_packet_route::neighbour::{NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState};
 use netlink_packet_route::route::{
@@ -17,6 +17,8 @@ use std::net::IpAddr;
 
 /// The hairpin option of a bridge port (linux/if_link.h).
 const IFLA_BRPORT_MODE: u16 = 4;
+/// The options that make a bridge copy unknown unicast, multicast and broadcast frames to a port.
+const IFLA_BRPORT_FLOODS: [u16; 3] = [9, 27, 30];
 /// The number of the MTU among a route's metrics (linux/rtnetlink.h).
 const RTAX_MTU: u32 = 2;
 const NO_FLAGS: u16 = 0;
@@ -97,6 +99,17 @@ pub(crate) fn add_wireguard(name: &str) -> Request {
     add_link(link_named(name), vec![LinkInfo::Kind(InfoKind::Wireguard)])
 }
 
+/// Creates a pair of veth devices that are down. `name` is a port of `bridge`, and `peer` does not use ARP.
+pub(crate) fn add_bridge_port(name: &str, peer: &str, bridge: u32, mtu: u32) -> Request {
+    let mut other_end = link_named(peer);
+    other_end.header.flags = LinkFlags::Noarp;
+    other_end.header.change_mask = LinkFlags::Noarp;
+    other_end.attributes.push(LinkAttribute::Mtu(mtu));
+    let mut link = link_named(name);
+    link.attributes.extend([LinkAttribute::Mtu(mtu), LinkAttribute::Controller(bridge)]);
+    add_link(link, vec![LinkInfo::Kind(InfoKind::Veth), LinkInfo::Data(InfoData::Veth(InfoVeth::Peer(other_end)))])
+}
+
 /// Creates a VXLAN device that is down.
 pub(crate) fn add_vxlan(name: &str, mac: [u8; 6], settings: &VxlanSettings) -> Request {
     let mut options =
@@ -138,8 +151,17 @@ pub(crate) fn set_mac(index: u32, mac: [u8; 6]) -> Request {
 }
 
 pub(super) fn set_hairpin(port: u32, enabled: bool) -> Request {
-    let mode = DefaultNla::new(IFLA_BRPORT_MODE, vec![u8::from(enabled)]);
-    let options = vec![LinkProtoInfoBridge::Other(mode)];
+    set_port_options(port, &[IFLA_BRPORT_MODE], enabled)
+}
+
+/// Makes a bridge send a port only the frames for the addresses that it has learned there.
+pub(crate) fn stop_flooding(port: u32) -> Request {
+    set_port_options(port, &IFLA_BRPORT_FLOODS, false)
+}
+
+fn set_port_options(port: u32, options: &[u16], enabled: bool) -> Request {
+    let option = |kind: &u16| LinkProtoInfoBridge::Other(DefaultNla::new(*kind, vec![u8::from(enabled)]));
+    let options = options.iter().map(option).collect();
     let mut link = link_change(port, LinkAttribute::ProtoInfoBridge(options));
     // This family directs the request to the bridge that the port belongs to.
     link.header.interface_family = AddressFamily::Bridge;

@@ -1,12 +1,13 @@
 //! `network create`: makes the container engine's network on this host, from what the agent has saved.
 
+use super::firewalld;
 use crate::client::setup::installed::Installed;
 use crate::client::setup::{Steps, require_root};
 use crate::system::command;
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};
 use fairlead_agent::EngineSettings;
-use fairlead_proto::model::pod_network::{BRIDGE, ENGINE_NETWORK, VXLAN_PORT, WIREGUARD_PORT};
+use fairlead_proto::model::pod_network::{BRIDGE, ENGINE_NETWORK};
 use ipnet::IpNet;
 use serde_json::Value;
 use std::collections::BTreeSet;
@@ -18,8 +19,17 @@ use tokio::time::{Instant, sleep};
 const RANGE_TIMEOUT: Duration = Duration::from_secs(10);
 pub(super) const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
 const DOCKER_MTU: &str = "com.docker.network.driver.mtu";
-pub(super) const FIREWALLD_POLICY: &str = "fairlead-pods";
-pub(super) const FIREWALLD_TUNNEL_POLICY: &str = "fairlead-tunnel";
+/// From this version on, Docker drops packets that are routed to a container, unless its network has [`OPEN_MODE`].
+const FIRST_PROTECTING_DOCKER: u32 = 28;
+const OPEN_MODE: &str = "nat-unprotected";
+
+/// The engine's network, as it exists.
+pub(super) struct ExistingNetwork {
+    pub subnets: BTreeSet<IpNet>,
+    mtu: Option<u32>,
+    /// Whether it has [`OPEN_MODE`].
+    is_open: bool,
+}
 
 /// A container engine.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
@@ -59,8 +69,18 @@ impl Engine {
         self.query(&["--version"]).is_ok_and(|version| version.to_lowercase().starts_with(self.program()))
     }
 
-    /// Returns the ranges and the MTU of the engine's network, if it has one.
-    pub fn inspect(self) -> anyhow::Result<Option<(BTreeSet<IpNet>, Option<u32>)>> {
+    /// Returns whether the engine's network needs [`OPEN_MODE`]. The agent guards its containers instead.
+    fn protects_networks(self) -> bool {
+        if self != Self::Docker {
+            return false;
+        }
+        let version = self.query(&["version", "--format", "{{.Server.Version}}"]).unwrap_or_default();
+        let major = version.split('.').next().and_then(|major| major.parse::<u32>().ok());
+        major.is_some_and(|major| major >= FIRST_PROTECTING_DOCKER)
+    }
+
+    /// Returns the engine's network, if it has one.
+    pub fn inspect(self) -> anyhow::Result<Option<ExistingNetwork>> {
         let failed = |error| anyhow::anyhow!("{} does not list its networks: {error}", self.program());
         if !self
             .query(&["network", "ls", "--format", "{{.Name}}"])
@@ -77,7 +97,31 @@ impl Engine {
             Self::Podman => (&inspected[0]["subnets"], "subnet", &inspected[0]["options"]["mtu"]),
         };
         let subnets = subnets.as_array().into_iter().flatten().filter_map(|entry| entry[key].as_str()?.parse().ok());
-        Ok(Some((subnets.collect(), mtu.as_str().and_then(|mtu| mtu.parse().ok()))))
+        Ok(Some(ExistingNetwork {
+            subnets: subnets.collect(),
+            mtu: mtu.as_str().and_then(|mtu| mtu.parse().ok()),
+            is_open: inspected[0]["Options"][gateway_mode("ipv4")] == OPEN_MODE,
+        }))
+    }
+
+    /// Removes the network, which must have no containers.
+    pub fn remove_network(self, subnets: &BTreeSet<IpNet>, steps: Steps) -> anyhow::Result<()> {
+        run(steps, self.program(), &["network", "rm", ENGINE_NETWORK])?;
+        self.remove_unused_bridges(subnets, steps)
+    }
+
+    /// podman would go on using a bridge that its last container has left behind.
+    fn remove_unused_bridges(self, subnets: &BTreeSet<IpNet>, steps: Steps) -> anyhow::Result<()> {
+        if self == Self::Podman && !steps.dry_run {
+            let subnets: Vec<IpNet> = subnets.iter().copied().collect();
+            fairlead_agent::remove_unused_bridges(&subnets).context("failed to remove the network's bridge")?;
+        }
+        Ok(())
+    }
+
+    /// Returns whether any container runs.
+    pub fn has_running_containers(self) -> bool {
+        self.query(&["ps", "--quiet"]).is_ok_and(|ids| !ids.trim().is_empty())
     }
 
     /// Returns the names of the containers in the network, including stopped ones.
@@ -100,17 +144,9 @@ impl Engine {
                     .extend(settings.cidrs.iter().all(|cidr| cidr.addr().is_ipv6()).then(|| "--ipv4=false".to_owned()));
                 arguments.push(format!("--opt=com.docker.network.bridge.name={BRIDGE}"));
                 arguments.push(format!("--opt={DOCKER_MTU}={}", settings.mtu));
-                // From version 28, Docker would drop packets that are routed to a container. The agent guards them instead.
-                let version = self.query(&["version", "--format", "{{.Server.Version}}"]).unwrap_or_default();
-                if version
-                    .split('.')
-                    .next()
-                    .and_then(|major| major.parse::<u32>().ok())
-                    .is_some_and(|major| major >= 28)
-                {
-                    let option =
-                        |family| format!("--opt=com.docker.network.bridge.gateway_mode_{family}=nat-unprotected");
-                    arguments.extend(["ipv4", "ipv6"].map(option));
+                if self.protects_networks() {
+                    arguments
+                        .extend(["ipv4", "ipv6"].map(|family| format!("--opt={}={OPEN_MODE}", gateway_mode(family))));
                 }
             }
             Self::Podman => {
@@ -126,6 +162,48 @@ impl Engine {
     }
 }
 
+fn gateway_mode(family: &str) -> String {
+    format!("com.docker.network.bridge.gateway_mode_{family}")
+}
+
+/// Prints a command, and runs it unless this is a dry run.
+pub(super) fn run(steps: Steps, program: &str, arguments: &[&str]) -> anyhow::Result<()> {
+    if steps.begin(&format!("{program} {}", arguments.join(" "))) {
+        command::change(program, arguments)?;
+    }
+    Ok(())
+}
+
+/// Removes an `existing` network that should be replaced. Returns whether it stays.
+fn keep_or_remove(
+    engine: Engine,
+    existing: &ExistingNetwork,
+    settings: &EngineSettings,
+    steps: Steps,
+) -> anyhow::Result<bool> {
+    // Containers that are already there would have to be replaced for a larger MTU, which gains little.
+    let has_mtu = existing.mtu.is_some_and(|mtu| mtu <= settings.mtu);
+    let fits = has_mtu && existing.subnets == BTreeSet::from_iter(settings.cidrs.clone());
+    if fits && (existing.is_open || !engine.protects_networks()) {
+        return Ok(true);
+    }
+    // Docker would remove the network under stopped containers, which then could not start.
+    let users = engine.containers()?.join(", ");
+    if users.is_empty() {
+        engine.remove_network(&existing.subnets, steps)?;
+        return Ok(false);
+    }
+    anyhow::ensure!(
+        fits,
+        "the network {ENGINE_NETWORK} has another range or MTU; remove its containers first: {users}"
+    );
+    eprintln!(
+        "warning: the network {ENGINE_NETWORK} is older than Docker {FIRST_PROTECTING_DOCKER}, so it works only while the \
+         agent may add iptables rules; to replace it, remove its containers and repeat this: {users}"
+    );
+    Ok(true)
+}
+
 /// Runs `network create`.
 pub(super) async fn create(args: &CreateArgs) -> anyhow::Result<()> {
     require_root()?;
@@ -139,10 +217,6 @@ pub(super) async fn create(args: &CreateArgs) -> anyhow::Result<()> {
         (None, _) => anyhow::bail!("both docker and podman are installed; name the one that gets this node's range"),
     };
     let (settings, steps) = (read_settings(args).await?, Steps { dry_run: args.dry_run });
-    let run = |program: &str, arguments: &[&str]| match steps.begin(&format!("{program} {}", arguments.join(" "))) {
-        true => command::change(program, arguments).map(drop),
-        false => Ok(()),
-    };
     for other in installed.iter().filter(|other| **other != engine) {
         let program = other.program();
         anyhow::ensure!(
@@ -150,26 +224,16 @@ pub(super) async fn create(args: &CreateArgs) -> anyhow::Result<()> {
             "{program} has this node's range, and two engines cannot share it; run `{program} network rm {ENGINE_NETWORK}` first"
         );
     }
-    let existing = engine.inspect()?;
-    // Containers that are already there would have to be replaced for a larger MTU, which gains little.
-    let fits = |(cidrs, mtu): &(BTreeSet<IpNet>, Option<u32>)| {
-        *cidrs == BTreeSet::from_iter(settings.cidrs.clone()) && mtu.is_some_and(|mtu| mtu <= settings.mtu)
+    let is_unchanged = match engine.inspect()? {
+        Some(existing) => keep_or_remove(engine, &existing, &settings, steps)?,
+        None => false,
     };
-    let is_unchanged = existing.as_ref().is_some_and(fits);
-    if existing.is_some() && !is_unchanged {
-        // Docker would remove the network under stopped containers, which then could not start.
-        let users = engine.containers()?.join(", ");
-        anyhow::ensure!(
-            users.is_empty(),
-            "the network {ENGINE_NETWORK} has another range or MTU; remove its containers first: {users}"
-        );
-        run(engine.program(), &["network", "rm", ENGINE_NETWORK])?;
-    }
     if !is_unchanged {
+        engine.remove_unused_bridges(&settings.cidrs.iter().copied().collect(), steps)?;
         let words = engine.create_command(&settings);
-        run(&words[0], &words[1..].iter().map(String::as_str).collect::<Vec<_>>())?;
+        run(steps, &words[0], &words[1..].iter().map(String::as_str).collect::<Vec<_>>())?;
     }
-    open_firewalld(&settings, args.open_firewall, run)?;
+    firewalld::open(&settings, args.open_firewall, steps)?;
     if !crate::host_dns::is_installed() {
         eprintln!(
             "warning: containers get this host's name servers; run `fairlead dns install` so that they resolve Services"
@@ -206,62 +270,4 @@ async fn read_settings(args: &CreateArgs) -> anyhow::Result<EngineSettings> {
         );
         sleep(Duration::from_millis(100)).await;
     }
-}
-
-/// firewalld has a table of its own, which the agent's rules cannot override.
-fn open_firewalld(
-    settings: &EngineSettings,
-    may_open: bool,
-    run: impl Fn(&str, &[&str]) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
-    let Ok(active) = command::run("firewall-cmd", &["--get-policies"], "", QUERY_TIMEOUT) else { return Ok(()) };
-    let mut commands: Vec<Vec<String>> = Vec::new();
-    let family = |cidr: &IpNet| if cidr.addr().is_ipv4() { "ipv4" } else { "ipv6" };
-    let to_pods = settings
-        .cluster_cidrs
-        .iter()
-        .map(|cidr| format!("--add-rich-rule=rule family={} destination address={cidr} accept", family(cidr)));
-    let to_tunnel = [format!("--add-port={VXLAN_PORT}-{WIREGUARD_PORT}/udp")];
-    for (name, egress, rules) in
-        [(FIREWALLD_POLICY, "ANY", to_pods.collect()), (FIREWALLD_TUNNEL_POLICY, "HOST", to_tunnel.to_vec())]
-    {
-        let options =
-            |options: Vec<String>| [vec!["--permanent".to_owned(), format!("--policy={name}")], options].concat();
-        if !active.split_whitespace().any(|known| known == name) {
-            commands.push(vec!["--permanent".to_owned(), format!("--new-policy={name}")]);
-            commands.extend(
-                ["--add-ingress-zone=ANY".to_owned(), format!("--add-egress-zone={egress}")]
-                    .map(|zone| options(vec![zone])),
-            );
-        }
-        let is_set = |rule: &String| {
-            command::run(
-                "firewall-cmd",
-                &[&format!("--policy={name}"), &rule.replacen("--add-", "--query-", 1)],
-                "",
-                QUERY_TIMEOUT,
-            )
-            .is_ok()
-        };
-        commands.extend(Vec::into_iter(rules).filter(|rule| !is_set(rule)).map(|rule| options(vec![rule])));
-    }
-    if commands.is_empty() {
-        return Ok(());
-    }
-    commands.push(vec!["--reload".to_owned()]);
-    if !may_open {
-        eprintln!(
-            "warning: firewalld blocks pod traffic from other nodes; repeat this with --open-firewall, which runs:"
-        );
-    }
-    for arguments in commands {
-        if may_open {
-            run("firewall-cmd", &arguments.iter().map(String::as_str).collect::<Vec<_>>())?;
-        } else {
-            let quoted =
-                arguments.iter().map(|word| if word.contains(' ') { format!("'{word}'") } else { word.clone() });
-            eprintln!("  firewall-cmd {}", quoted.collect::<Vec<_>>().join(" "));
-        }
-    }
-    Ok(())
 }

@@ -1,6 +1,7 @@
 //! The `network` command, which turns the pod network on and off and shows its state.
 
 mod engine;
+mod firewalld;
 pub mod removal;
 
 use crate::client::connect::{InterceptedChannel, ServerPool};
@@ -91,7 +92,7 @@ pub async fn run(global: &GlobalOptions, verb: NetworkVerb) -> Result<(), Failur
         }
         NetworkVerb::Disable => {
             configure(&servers()?, ConfigurePodNetworkRequest::default()).await?;
-            print("pod network disabled; remove the engines' network `fairlead`, which is no longer guarded\n")
+            print("pod network disabled; on each host with containers, run `fairlead network delete`\n")
         }
         NetworkVerb::Release { node } => {
             let servers = servers()?;

@@ -1,13 +1,14 @@
 //! `network delete`, which is also a step of `leave`: removes what `network create` has made on this host.
 
-use super::engine::{Engine, FIREWALLD_POLICY, FIREWALLD_TUNNEL_POLICY, QUERY_TIMEOUT};
+use super::engine::{self, Engine, ExistingNetwork};
+use super::firewalld;
 use crate::client::setup::installed::Installed;
 use crate::client::setup::{Steps, require_root};
-use crate::system::{command, files};
+use crate::system::files;
 use clap::Args;
 use fairlead_agent::EngineSettings;
 use fairlead_proto::model::pod_network::{BRIDGE, ENGINE_NETWORK};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 /// Flags of `network delete`.
 #[derive(Args, Debug)]
@@ -26,10 +27,12 @@ pub(super) fn run(args: &DeleteArgs) -> anyhow::Result<()> {
 #[derive(Default)]
 pub struct Leftovers {
     /// The engines that have the network, each with the containers in it.
-    networks: Vec<(Engine, Vec<String>)>,
+    networks: Vec<(Engine, ExistingNetwork, Vec<String>)>,
     /// The engines that could not be asked, each with the reason.
     unknown: Vec<anyhow::Error>,
     firewalld_policies: Vec<&'static str>,
+    /// The agent's, if the host has any sign of the pod network.
+    state_dir: Option<PathBuf>,
 }
 
 impl Leftovers {
@@ -42,20 +45,20 @@ impl Leftovers {
             return found;
         }
         for engine in [Engine::Docker, Engine::Podman].into_iter().filter(|engine| engine.is_installed()) {
-            match engine.inspect().and_then(|network| network.map(|_| engine.containers()).transpose()) {
-                Ok(containers) => found.networks.extend(containers.map(|containers| (engine, containers))),
+            let inspect = || engine.inspect()?.map(|network| Ok((engine, network, engine.containers()?))).transpose();
+            match inspect() {
+                Ok(network) => found.networks.extend(network),
                 Err(error) => found.unknown.push(error),
             }
         }
-        let policies = command::run("firewall-cmd", &["--permanent", "--get-policies"], "", QUERY_TIMEOUT);
-        let exists = |name: &&str| policies.iter().flat_map(|list| list.split_whitespace()).any(|it| it == *name);
-        found.firewalld_policies = [FIREWALLD_POLICY, FIREWALLD_TUNNEL_POLICY].into_iter().filter(exists).collect();
+        found.firewalld_policies = firewalld::installed_policies();
+        found.state_dir = Some(state_dir.to_owned());
         found
     }
 
     /// Returns what [`Self::remove`] deletes, one thing per line.
     pub fn describe(&self) -> Vec<String> {
-        let networks = self.networks.iter().map(|(engine, containers)| {
+        let networks = self.networks.iter().map(|(engine, _, containers)| {
             let users = if containers.is_empty() { "no container".to_owned() } else { containers.join(", ") };
             format!("{}'s network {ENGINE_NETWORK}, which disconnects {users}", engine.program())
         });
@@ -64,23 +67,15 @@ impl Leftovers {
 
     /// Containers are disconnected, and keep running with their data.
     pub fn remove(&self, steps: Steps) -> anyhow::Result<()> {
-        let run = |program: &str, arguments: &[&str]| -> anyhow::Result<()> {
-            if steps.begin(&format!("{program} {}", arguments.join(" "))) {
-                command::change(program, arguments)?;
-            }
-            Ok(())
-        };
-        for (engine, containers) in &self.networks {
+        for (engine, network, containers) in &self.networks {
             for container in containers {
-                run(engine.program(), &["network", "disconnect", "--force", ENGINE_NETWORK, container])?;
+                engine::run(steps, engine.program(), &["network", "disconnect", "--force", ENGINE_NETWORK, container])?;
             }
-            run(engine.program(), &["network", "rm", ENGINE_NETWORK])?;
+            engine.remove_network(&network.subnets, steps)?;
         }
-        for name in &self.firewalld_policies {
-            run("firewall-cmd", &["--permanent", &format!("--delete-policy={name}")])?;
-        }
-        if !self.firewalld_policies.is_empty() {
-            run("firewall-cmd", &["--reload"])?;
+        firewalld::remove(&self.firewalld_policies, steps)?;
+        if let Some(state_dir) = self.state_dir.as_ref().filter(|_| !steps.dry_run) {
+            fairlead_agent::forget_engine_network(state_dir)?;
         }
         for error in &self.unknown {
             eprintln!("warning: {error:#}; if it has the network {ENGINE_NETWORK}, remove that once it runs");
