@@ -38,6 +38,15 @@ def between(lowest: int, highest: int, text: str) -> int:
     return int(text)
 
 
+def seed_list(text: str) -> set[int]:
+    """Parses seeds and ranges of them, such as `1-200,305`."""
+    ranges = [part.partition("-") for part in text.split(",")]
+    seeds = {seed for first, _, last in ranges for seed in range(int(first), int(last or first) + 1)}
+    if not seeds:
+        raise ValueError(text)
+    return seeds
+
+
 def require_root(parser: argparse.ArgumentParser) -> None:
     if os.geteuid() != 0:
         parser.error("run this as root: it creates namespaces")

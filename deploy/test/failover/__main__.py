@@ -9,6 +9,7 @@ clusters run side by side. The logs of a seed that fails are kept in a directory
 
 import sys
 
+from deploy.harness.arguments import seed_list
 from deploy.harness.runner import Runner
 from deploy.test.failover import container
 from deploy.test.failover.lab import SUITE
@@ -20,14 +21,6 @@ def prepare(_directory, names):
         container.debian_root()
     if any(name.startswith(random_faults.NAME) for name in names):
         random_faults.open_log_directory()
-
-
-def seed_list(text):
-    ranges = [part.partition("-") for part in text.split(",")]
-    seeds = {seed for first, _, last in ranges for seed in range(int(first), int(last or first) + 1)}
-    if not seeds:
-        raise ValueError(text)
-    return seeds
 
 
 if __name__ == "__main__":

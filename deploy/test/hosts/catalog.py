@@ -21,14 +21,22 @@ def profile(name, summary, short=(), excluded=None, nft_suite=None, vm_modes=("i
     return SUITE.register(name, summary, lambda function, case: function(case, **arguments), **fields)
 
 
+def _on_newer_engines(known):
+    download = Download("the engines of Debian unstable", partial(debian_engines, "unstable"))
+    excluded = {**known.excluded, "ipvs": "the user-mode kernel runs only Debian 12's engines"}
+    return replace(known, short=(), excluded=excluded, download=download)
+
+
 def with_newer_engines(*names):
     """Registers these profiles again, with the engines of Debian unstable."""
-    download = Download("the engines of Debian unstable", partial(debian_engines, "unstable"))
     for name in names:
-        known = PROFILES[name]
-        excluded = {**known.excluded, "ipvs": "the user-mode kernel runs only Debian 12's engines"}
         summary = f"{name} with Debian unstable's engine"
-        PROFILES[f"{name}-unstable"] = replace(known, summary=summary, short=(), excluded=excluded, download=download)
+        PROFILES[f"{name}-unstable"] = replace(_on_newer_engines(PROFILES[name]), summary=summary)
+
+
+def only_with_newer_engines(*names):
+    for name in names:
+        PROFILES[name] = _on_newer_engines(PROFILES[name])
 
 
 def with_conda(name, pins):

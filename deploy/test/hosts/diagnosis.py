@@ -16,9 +16,9 @@ def findings(result, level=None):
 
 
 def describe(result):
-    """Returns the exit code and everything that the command found wrong or warned of."""
+    """Returns the exit code and everything that the command found wrong, and then what it warned of."""
     lines = [f"exit code {result.returncode}", *result.stderr.splitlines()]
-    for finding in findings(result):
+    for finding in sorted(findings(result), key=lambda finding: finding["level"] != "wrong"):
         if finding["level"] != "ok":
             lines += [f"[{finding['level']}] {finding['text']}", *(f"  {line}" for line in finding["details"])]
             lines += [f"  hint: {finding['hint']}"] if finding["hint"] else []

@@ -7,6 +7,7 @@ real path and no image has to be downloaded.
 import io
 import json
 import os
+import shutil
 import socket
 import stat
 import tarfile
@@ -15,6 +16,7 @@ from pathlib import Path
 from deploy.harness.namespaces import WORK, cgroup
 from deploy.harness.network import Host
 from deploy.harness.process import Process
+from deploy.harness.sandbox import TOOLS
 from deploy.harness.system import mount, run, wait_for
 from deploy.test.hosts.traffic import serve
 
@@ -33,7 +35,19 @@ def publish(port, address=None):
     return [f"--publish={prefix}{port}:{CONTAINER_PORT}/{protocol}" for protocol in ("tcp", "udp")]
 
 
+def hold_back(program):
+    """Makes `program` Debian 12's in a sandbox that has newer engines, until the engine's `upgrade`."""
+    # The newer engines cover /usr. With a private root, removing that cover affects no other process.
+    uncover = f'mount --make-private / && umount --lazy /usr && exec {shutil.which(program)} "$@"'
+    (TOOLS / program).write_text(
+        f"#!/bin/sh\nexec unshare --mount --propagation=unchanged sh -c '{uncover}' - \"$@\"\n"
+    )
+    (TOOLS / program).chmod(0o755)
+
+
 class Engine:
+    # The program that `hold_back` applies to.
+    server = ""
     command = ()
     run_flags = ()
     network_flags = ()
@@ -63,6 +77,21 @@ class Engine:
     def run_health_check(self, name):
         """Runs a container's health check once, if the engine does not do that by itself."""
 
+    def start(self):
+        self._daemon.start()
+        _wait_for_api(self.api)
+
+    def stop(self):
+        self._daemon.stop()
+
+    def restart(self):
+        self.stop()
+        self.start()
+
+    def upgrade(self):
+        """Ends `hold_back`, from the next start on."""
+        (TOOLS / self.server).unlink(missing_ok=True)
+
     def _import_image(self):
         archive = WORK / "image.tar"
         with tarfile.open(archive, "w") as tar:
@@ -89,6 +118,7 @@ def _wait_for_api(path):
 
 
 class Docker(Engine):
+    server = "dockerd"
     command = ("docker",)
     api = Path("/run/docker.sock")
 
@@ -108,19 +138,12 @@ class Docker(Engine):
             own = [f"--data-root=/var/lib/{files.name}", f"--exec-root={files}", f"--pidfile={files}.pid"]
             daemon = ["nsenter", f"--net={host.namespace}", *daemon, self.command[1], *own]
         self._daemon = Process("dockerd", *daemon)
-        self._start()
+        self.start()
         self._import_image()
-
-    def restart(self):
-        self._daemon.stop()
-        self._start()
-
-    def _start(self):
-        self._daemon.start()
-        _wait_for_api(self.api)
 
 
 class Podman(Engine):
+    server = "podman"
     command = ("podman",)
     network_flags = ("--disable-dns",)
     api = Path("/run/podman/podman.sock")
@@ -135,15 +158,18 @@ class Podman(Engine):
         os.environ["STORAGE_DRIVER"] = "vfs"
         self._prepare()
         self._import_image()
-        Process("podman", *self.command, "system", "service", "--time=0", f"unix://{self.api}").start()
-        _wait_for_api(self.api)
+        self._daemon = Process("podman", *self.command, "system", "service", "--time=0", f"unix://{self.api}")
+        self.start()
 
     def run(self, name, *flags):
         container = super().run(name, *flags)
-        # Netavark leaves a bridge's address unset, so it changes with each port and containers keep a stale neighbour.
+        self.pin_bridges()
+        return container
+
+    def pin_bridges(self):
+        """Netavark sets no address on a bridge, so it changes with each port and containers keep a stale neighbour."""
         for bridge in json.loads(run("ip", "-json", "link", "show", "type", "bridge").stdout):
             run("ip", "link", "set", bridge["ifname"], "address", bridge["address"])
-        return container
 
     def _prepare(self):
         self.api.parent.mkdir()

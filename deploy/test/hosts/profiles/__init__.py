@@ -9,6 +9,9 @@ from deploy.test.hosts.profiles import (  # noqa: F401
     one_way_flows,
     overlaps,
     packets,
+    pod_engines,
+    pod_hosts,
+    pod_lifecycle,
     pod_network,
     tools,
 )

@@ -16,11 +16,15 @@ IPTABLES = {4: "iptables", 6: "ip6tables"}
 
 
 def foreign_dnat(case, passes=False):
-    """Adds another program's port forward. Fairlead must accept only the flows that it translated itself."""
+    """Adds another program's port forward. Fairlead must accept only the flows that it translated itself.
+
+    Like netavark 2.1, it sets the conntrack mark that Fairlead's own flows have too.
+    """
     for family, command in IPTABLES.items():
         target = with_port(case.inner.ip[family], DATABASE_PORT)
         for protocol in ("tcp", "udp"):
-            case.n1.shell(f"{command} -t nat -A PREROUTING -p {protocol} --dport {DNAT_PORT} -j DNAT --to '{target}'")
+            append = f"{command} -t nat -A PREROUTING -p {protocol} --dport {DNAT_PORT}"
+            case.n1.shell(f"{append} -j CONNMARK --or-mark 0x1000; {append} -j DNAT --to '{target}'")
     return flows("a foreign port forward", case.lan, case.n1.ip, DNAT_PORT, *(["inner"] if passes else []))
 
 

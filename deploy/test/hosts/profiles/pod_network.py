@@ -8,6 +8,7 @@ import re
 import socket
 import time
 
+from deploy.harness.case import differs
 from deploy.harness.cluster import state_directory
 from deploy.harness.namespaces import WORK, cgroup
 from deploy.harness.objects import DEFAULT_NAMESPACE, SERVICE_PORT, service_manifest
@@ -30,11 +31,11 @@ def only_emulated(mode):
     return {other: "qemu is slow, so each of its profiles runs in one mode" for other in MODES if other != mode}
 
 
-def start(case, make_engine, *flags, firewall=None):
+def start(case, make_engine, *flags, firewall=None, forwarding=True):
     if case.in_vm:
         # The emulated processor stalls for seconds.
         os.environ["FAIRLEAD_ELECTION_TIMEOUT"] = "5s"
-    case.build()
+    case.build(forwarding=forwarding)
     node_dns.serve_upstream(case.lan, INTERNET[4])
     case.set_resolvers(INTERNET[4])
     if firewall:
@@ -52,6 +53,10 @@ def start(case, make_engine, *flags, firewall=None):
         )
     before = set(host_state.named_objects(case.n1, case.in_vm))
     pods = Pods(case, engine, "--open-firewall")
+    if not forwarding:
+        # The engine has turned forwarding on, and with it the kernel has turned redirects off.
+        kept = [name for name in case.sysctls_before if not name.endswith(("forward", "forwarding", "all/accept_redirects"))]
+        case.sysctls_before = {name: case.sysctls_before[name] for name in kept}
     if firewall is start_firewalld:
         added = set(host_state.named_objects(case.n1, case.in_vm)) - before
         case.admin_rules |= {line for line in added if "policy_fairlead-" in line}
@@ -128,11 +133,12 @@ def expect_ignored_redirect(pods):
 
 
 @profile("pods-firewalld", "the pod network under firewalld", (), NO_NFTABLES, engine=Docker, firewall=start_firewalld)
+@profile("pods-podman-firewalld", "the same with Podman", (), NO_NFTABLES, engine=Podman, firewall=start_firewalld)
 @profile("pods-ufw", "the pod network under ufw", (), NO_NFTABLES, engine=Docker, firewall=enable_ufw)
 @profile("pods-podman", "the pod network with Podman", ("iptables",), NO_NFTABLES, engine=Podman)
 @profile("pods-docker", "the pod network with Docker", ("nftables",), NO_NFTABLES, engine=Docker)
 def every_path(case, engine, firewall=None):
-    pods = start(case, engine, firewall=firewall)
+    pods = start(case, engine, firewall=firewall, forwarding=False)
     balanced = balanced_paths(pods)
     pods.expect_working("direct routes", balanced)
     expect_names(pods)
@@ -343,6 +349,7 @@ def wireguard(case):
     case.n2.shell("conntrack --delete -p udp || true")
     case.n1.shell("ip link delete fairlead-wg")
     case.expect_traffic("a node behind a forwarded port", pods.between_pods())
+    expect_roaming(pods)
 
     for agent in case.agents.values():
         agent.stop()
@@ -356,10 +363,36 @@ def wireguard(case):
     case.lasting_paths = []
 
 
+def expect_roaming(pods):
+    """n2's packets come from another port than it has announced. n1 must keep what WireGuard learns from them."""
+    case = pods.case
+    nat = "chain out { type nat hook postrouting priority 0; udp sport 7473 masquerade to :40001; };"
+    case.n2.shell(f"nft 'delete table inet nat; table inet nat {{ {nat} }}'; conntrack --delete -p udp || true")
+    closed = "chain in { type filter hook input priority 0; udp dport 40000 counter drop; };"
+    case.n2.shell(f"nft 'table inet old {{ {closed} }}'")
+    case.expect_traffic("a node that has roamed", pods.between_pods())
+    before = case.n2.shell("nft list table inet old").stdout
+    two_syncs = time.monotonic() + 12
+    while time.monotonic() < two_syncs:
+        send(pods.direct(case.n1, "far"), 1)
+    case.expect("nothing goes to its old port", differs(case.n2.shell("nft list table inet old").stdout, before))
+
+
+@profile("pods-wireguard-nat", "two WireGuard nodes behind one NAT", excluded=only_emulated("nftables"))
+def behind_one_nat(case):
+    """Both announce a port at the router's outer address, which the router does not forward from inside."""
+    pods = start(case, None)
+    for port, agent in enumerate(case.agents.values(), 40001):
+        agent.restart(f"--wireguard-endpoint={INTERNET[4]}:{port}")
+    pods.set_transport("wireguard", "fairlead-wg")
+    case.expect_traffic("between their pods", pods.between_pods())
+    pods.finish()
+
+
 def is_in(key, data):
     return key.encode() in data or base64.b64decode(key) in data
 
 
 with_conda("pods-compose", "docker-compose")
 with_newer_engines("pods-docker", "pods-podman")
-in_debian_kernel("pods-ipvs", "pods-wireguard")
+in_debian_kernel("pods-ipvs", "pods-wireguard", "pods-wireguard-nat")
