@@ -13,7 +13,7 @@ use std::io;
 use std::net::IpAddr;
 
 /// A route with a prefix this short is a default route in effect.
-const DEFAULT_ROUTE_PREFIX: u8 = 3;
+pub(super) const DEFAULT_ROUTE_PREFIX: u8 = 3;
 
 /// Returns the report. `public_key` is empty unless the node uses WireGuard. Blocks.
 pub(super) fn describe_host(

@@ -3,6 +3,7 @@
 use super::bridges::{Bridge, GuestBridge};
 use super::plan::{Plan, Tunnel, Via};
 use super::probe;
+use super::report::DEFAULT_ROUTE_PREFIX;
 use crate::kernel::keeper::{Set, Table, TableChain};
 use crate::packet::format_mac;
 use crate::plan::Family;
@@ -106,7 +107,7 @@ fn sets(plan: &Plan, host: &Host) -> Vec<Set> {
 pub(super) fn table(plan: &Plan, host: &Host) -> Table {
     let mut chains = vec![
         TableChain::regular("refuse", refuse()),
-        TableChain::regular("by-gateway", by_gateway(plan)),
+        TableChain::regular("by-gateway", by_gateway(plan, host)),
         TableChain::base("prerouting", "filter hook prerouting", EARLY, prerouting(plan)),
         TableChain::base("input", "filter hook input", EARLY, input(plan)),
         TableChain::base("forward", "filter hook forward", EARLY, forward(plan, host)),
@@ -141,8 +142,9 @@ fn check_gateway(plan: &Plan) -> Vec<String> {
 }
 
 /// Keeps packets for absent pods from the default gateway, where they would look like a scan of private networks.
-fn by_gateway(plan: &Plan) -> Vec<String> {
-    let mut rules = Vec::new();
+fn by_gateway(plan: &Plan, host: &Host) -> Vec<String> {
+    // The site may use addresses of the range behind its gateway, and an administrator there must not be locked out.
+    let mut rules = vec!["ct direction reply return".to_owned()];
     for ip in FAMILIES {
         rules.push(format!("rt {ip} nexthop @{ip}-gateways return"));
         rules.push(format!("{ip} daddr @{ip}-foreign return"));
@@ -155,6 +157,13 @@ fn by_gateway(plan: &Plan) -> Vec<String> {
     for ip in FAMILIES {
         rules.push(format!("{ip} daddr @{ip}-pods drop"));
     }
+    // A route for a larger network than the range is not the default route, but says that such a network exists.
+    let is_routed = |range: &&IpNet| {
+        host.foreign_networks.iter().any(|net| net.prefix_len() > DEFAULT_ROUTE_PREFIX && net.contains(*range))
+    };
+    rules.extend(
+        plan.cluster_cidrs.iter().filter(is_routed).map(|range| format!("{} daddr {range} return", keyword(range))),
+    );
     rules.push("goto refuse".to_owned());
     rules
 }

@@ -7,6 +7,7 @@ from deploy.harness.case import differs
 from deploy.harness.cluster import Agent
 from deploy.harness.suite import NO_NFTABLES
 from deploy.test.hosts import diagnosis
+from deploy.test.hosts.case import SSH_PORT
 from deploy.test.hosts.catalog import profile
 from deploy.test.hosts.engines import CONTAINER_PORT
 from deploy.test.hosts.pods import CONDITION, range_of
@@ -44,6 +45,10 @@ def expect_absent_pods_refused(pods):
     case.expect("a connection to an absent pod is refused", waiting)
     counters = [line for line in case.lan.shell("nft list table inet tap").stdout.splitlines() if "counter" in line]
     case.expect("its packets stay on the host", [line for line in counters if "packets 0 " not in line])
+    case.lan.add_loopback_address(unused)
+    case.expect_traffic(
+        "from a machine with such an address", flows("lan", case.lan, case.n1.ip, SSH_PORT, "n1", sources=unused)
+    )
 
 
 def expect_source_routing(pods):
