@@ -116,7 +116,7 @@ pub(super) fn find_pod_bridge(plan: &Plan, network: &Network) -> io::Result<Opti
     Ok(Some(Bridge { index, name: link.name.clone(), mac, mtu: link.mtu, subnets, ports }))
 }
 
-/// Deletes the bridges in these subnets that no container uses. Blocks.
+/// Deletes the bridges in these subnets that no container uses, and podman's rules for them. Blocks.
 ///
 /// podman deletes a bridge with its last container, but not if the agent's probe is attached to it. Call this once
 /// podman's network has been removed.
@@ -132,6 +132,7 @@ pub fn remove_unused_bridges(subnets: &[IpNet]) -> io::Result<()> {
         let is_used = links.values().any(|port| port.master == *index && port.name != PROBE_PORT);
         if has_subnet && !is_used {
             socket.delete(&requests::delete_link(&link.name))?;
+            subnets.iter().try_for_each(|subnet| super::netavark::remove_rules(*subnet)).map_err(io::Error::other)?;
         }
     }
     Ok(())

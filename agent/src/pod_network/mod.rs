@@ -13,6 +13,7 @@ mod engine_network;
 mod engine_settings;
 mod host_problems;
 mod installer;
+mod netavark;
 mod plan;
 mod policy_routing;
 mod probe;

@@ -7,7 +7,7 @@ from deploy.harness.suite import NO_NFTABLES
 from deploy.test.hosts.case import only
 from deploy.test.hosts.catalog import only_with_newer_engines, profile, with_newer_engines
 from deploy.test.hosts.engines import CONTAINER_PORT, Docker, Podman, hold_back, labels
-from deploy.test.hosts.pods import create_network
+from deploy.test.hosts.pods import create_network, range_of
 from deploy.test.hosts.profiles.containers import SECOND_NETWORK, from_containers, start_cluster, start_engine
 from deploy.test.hosts.profiles.pod_network import expect_healthy, missing, start
 from deploy.test.hosts.traffic import flows
@@ -34,6 +34,13 @@ def other_networks(case, engine):
     expect_healthy(case, "without containers")
     engine.cli("network", "prune", "--force")
     pods.expect_reason("after a prune", "NetworkRemoved")
+    subnet = str(range_of(case, case.n1).cidr[4])
+
+    def engine_rules():
+        rules = case.n1.shell("iptables-save; nft list table inet netavark || true").stdout.splitlines()
+        return [rule for rule in rules if subnet in rule and "FAIRLEAD" not in rule]
+
+    case.eventually("the engine's rules for it are gone", engine_rules)
     case.eventually("check names the remedy", lambda: missing("fairlead network create", case.report("check")))
     create_network(case.n1, engine.command[0])
     pods.run_containers()
