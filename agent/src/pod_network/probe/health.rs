@@ -3,6 +3,7 @@
 //! Each round tests the next nodes in turn, and those that failed before. A node whose host does not answer outside the
 //! network either is not counted.
 
+use super::prober::{OUTSIDE, OUTSIDE_PORT};
 use super::round::{Results, Way};
 use super::transport::Outcome;
 use crate::host::conditions::{failing, without_fix};
@@ -165,12 +166,15 @@ fn broken_way(way: Way, family: Family) -> HostCondition {
             ("OutboundBlocked", "containers' connections to outside networks do not get through this host")
         }
     };
-    let family = if family == Family::V4 { "IPv4" } else { "IPv6" };
+    let (family, outside) = if family == Family::V4 { ("IPv4", OUTSIDE[0]) } else { ("IPv6", OUTSIDE[1]) };
     let mut fix =
         "on that host, look for the cause in `nft list ruleset`, `iptables-legacy-save`, `ip rule` and `tc filter`"
             .to_owned();
     if way == Way::ToOutside {
-        fix += "; if it is intended, set outbound-probes = \"off\" in /etc/fairlead/agent.toml";
+        fix = format!(
+            "{fix}; the probe is addressed to TCP port {OUTSIDE_PORT} of {outside}; if that is blocked on purpose, set \
+             outbound-probes = \"off\" in /etc/fairlead/agent.toml"
+        );
     }
     failing(CONDITION, reason, &format!("in {family}, {what}"), &fix)
 }

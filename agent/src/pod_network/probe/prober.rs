@@ -26,16 +26,20 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(5);
 const RETEST_INTERVAL: Duration = Duration::from_secs(1);
 const REPLY_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// A container gets its address a moment after its port appears. The station looks again this often, this many times.
+const RECHECK_INTERVAL: Duration = Duration::from_millis(250);
+const RECHECKS: u32 = 6;
 /// The most requests for a call that are answered between two rounds. Every node makes two in that time.
 const MAX_CALLS: u32 = 256;
 /// The number of Services to which a round sends a probe in each family, and how many it considers for that.
 const SERVICES_PER_ROUND: usize = 3;
 const SERVICES_CONSIDERED: usize = 64;
-/// Addresses for documentation (RFC 5737, RFC 3849), which stand for any outside machine.
-const OUTSIDE: [IpAddr; 2] =
-    [IpAddr::V4(Ipv4Addr::new(198, 51, 100, 74)), IpAddr::V6(Ipv6Addr::new(0x2001, 0xdb8, 0x74, 0, 0, 0, 0, 0x74))];
+/// Addresses of the AS112 sink (RFC 7534), which stand for any outside machine. No probe gets there. Those for
+/// documentation would not do, because many firewalls block them.
+pub(super) const OUTSIDE: [IpAddr; 2] =
+    [IpAddr::V4(Ipv4Addr::new(192, 175, 48, 74)), IpAddr::V6(Ipv6Addr::new(0x2620, 0x4f, 0x8000, 0, 0, 0, 0, 0x74))];
 /// The port that a firewall for outbound traffic is most likely to allow.
-const OUTSIDE_PORT: u16 = 443;
+pub(super) const OUTSIDE_PORT: u16 = 443;
 /// Below the ports that the kernel chooses for the host's own connections.
 const SOURCE_PORTS: Range<u16> = 20_000..30_000;
 
@@ -58,6 +62,8 @@ pub(super) struct Prober {
     channels: Vec<Channel>,
     round: Round,
     calls: u32,
+    /// When the station next checks that no container has its address, and how many more checks follow.
+    recheck: Option<(Instant, u32)>,
 }
 
 impl Prober {
@@ -73,6 +79,7 @@ impl Prober {
             channels: Vec::new(),
             round: Round::default(),
             calls: 0,
+            recheck: None,
         }
     }
 
@@ -234,6 +241,7 @@ impl Prober {
             biased;
             () = sleep_until(deadline) => return false,
             Ok(()) = self.context.applied.changed() => Event::Applied,
+            Some(()) = OptionFuture::from(self.recheck.map(|(at, _)| sleep_until(at))) => Event::Recheck,
             Some(heard) = OptionFuture::from(self.station.as_ref().map(Station::receive)) => Event::Frame(heard),
             Some(((sender, message), ..)) = message => Event::Message(sender, message),
         };
@@ -242,6 +250,12 @@ impl Prober {
                 self.applied = self.context.applied.borrow_and_update().clone();
                 self.has_changed = true;
                 self.sync_station();
+                self.recheck = Some((Instant::now() + RECHECK_INTERVAL, RECHECKS));
+            }
+            Event::Recheck => {
+                self.sync_station();
+                let left = self.recheck.and_then(|(_, left)| left.checked_sub(1));
+                self.recheck = left.map(|left| (Instant::now() + RECHECK_INTERVAL, left));
             }
             Event::Frame(Ok(heard)) if !self.round.leases.is_empty() && !self.round.heard.contains(&heard) => {
                 self.round.heard.push(heard);
@@ -289,6 +303,7 @@ impl Prober {
 
 enum Event {
     Applied,
+    Recheck,
     Frame(io::Result<Heard>),
     Message(IpAddr, Message),
 }
