@@ -53,6 +53,7 @@ pub(crate) struct Responder {
     /// Set by every message.
     pub is_active: AtomicBool,
     pub short_names: OnceLock<ShortNamesFn>,
+    short_name_rivals: short_names::Rivals,
     clients: Arc<TrustedClients>,
     role: Role,
     stale: StalePolicy,
@@ -78,6 +79,7 @@ impl Responder {
             forwarder: Forwarder::new(options.forward, Arc::new(is_own)),
             is_active: AtomicBool::new(true),
             short_names: OnceLock::new(),
+            short_name_rivals: short_names::Rivals::default(),
             clients,
             role: options.role,
             stale: config.stale,

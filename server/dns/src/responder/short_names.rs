@@ -7,16 +7,19 @@ use super::Responder;
 use crate::answer::{Answer, Query};
 use crate::message::{Question, ReplyOptions};
 use crate::name;
+use fairlead_proto::lock::MutexExt as _;
 use futures::future::join_all;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::rdata::CNAME;
 use hickory_proto::rr::{Name, RData, Record};
-use std::sync::Arc;
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::time::timeout;
 
 /// How long the upstreams have to claim the name. musl repeats its query after 2.5 s.
 const UPSTREAM_WAIT: Duration = Duration::from_millis(1_500);
+const MAX_RIVALS: usize = 1_024;
 
 /// Says which Services a bare name may stand for.
 #[derive(Clone, Debug)]
@@ -33,6 +36,23 @@ impl ShortNames {
     pub fn new(namespace: String, other_search_domains: impl IntoIterator<Item = String>) -> Self {
         let domains = other_search_domains.into_iter().filter_map(|domain| Name::from_ascii(domain).ok());
         Self { namespace, other_search_domains: domains.collect() }
+    }
+}
+
+/// The names that an upstream has claimed. They do not pass to a Service just because it has stopped answering.
+#[derive(Default)]
+pub(super) struct Rivals(Mutex<HashSet<Name>>);
+
+impl Rivals {
+    /// Returns whether `name` exists, given the upstream's `answer` if there is one.
+    fn exists(&self, name: &Name, answer: Option<bool>) -> bool {
+        let mut known = self.0.locked();
+        match answer {
+            Some(true) if known.len() < MAX_RIVALS => drop(known.insert(name.clone())),
+            Some(false) => drop(known.remove(name)),
+            _ => {}
+        }
+        answer.unwrap_or_else(|| known.contains(name))
     }
 }
 
@@ -54,7 +74,7 @@ impl Responder {
             }
             // A top-level domain such as `app` exists too, but has no address.
             let addresses = timeout(UPSTREAM_WAIT, self.forwarder.addresses(name)).await;
-            addresses.ok().flatten().is_some_and(|addresses| !addresses.is_empty())
+            self.short_name_rivals.exists(name, addresses.ok().flatten().map(|addresses| !addresses.is_empty()))
         };
         if join_all(rivals.iter().map(exists)).await.contains(&true) {
             return None;
