@@ -92,7 +92,7 @@ class Engine:
         """Ends `hold_back`, from the next start on."""
         (TOOLS / self.server).unlink(missing_ok=True)
 
-    def _import_image(self):
+    def import_image(self):
         archive = WORK / "image.tar"
         with tarfile.open(archive, "w") as tar:
             program = Path("/bin/busybox").read_bytes()
@@ -139,7 +139,7 @@ class Docker(Engine):
             daemon = ["nsenter", f"--net={host.namespace}", *daemon, self.command[1], *own]
         self._daemon = Process("dockerd", *daemon)
         self.start()
-        self._import_image()
+        self.import_image()
 
 
 class Podman(Engine):
@@ -157,7 +157,7 @@ class Podman(Engine):
         )
         os.environ["STORAGE_DRIVER"] = "vfs"
         self._prepare()
-        self._import_image()
+        self.import_image()
         self._daemon = Process("podman", *self.command, "system", "service", "--time=0", f"unix://{self.api}")
         self.start()
 

@@ -53,7 +53,7 @@ class Node:
         self.agent.start()
 
     def install(self):
-        range_of(self.case, self.host)
+        wait_for("the agent's state directory", self.agent.state.exists)
         create_network(self.host, self.engine.command[0], environment=self._only_own_engine())
         answer = ("/bin/busybox", "nc", "-ll", "-p", CONTAINER_PORT, "-e", "/bin/sh", "-c")
         for name in self.pods + self.published:
@@ -63,10 +63,9 @@ class Node:
             self.engine.cli("create", *flags, IMAGE, *answer, f"read request; echo {name} -")
         self.start([*self.pods, self.published[0]])
 
-    def uninstall(self):
+    def remove_containers(self):
         self.stop(self.running)
         self.engine.cli("rm", *self.pods, *self.published)
-        self.engine.cli("network", "rm", "fairlead")
 
     def start(self, names):
         for name in names:
@@ -117,11 +116,16 @@ class Node:
         self.start(self.swapped())
 
     def upgrade(self):
-        """Podman's containers are stopped first, because its new version cannot remove the old one's rules."""
-        if isinstance(self.engine, Podman):
-            self.stop(self.running)
+        if isinstance(self.engine, Docker):
+            self.engine.upgrade()
+            self.restart_engine()
+            return
+        # Podman's new version can use neither the old one's containers nor its rules. The network stays.
+        self.remove_containers()
         self.engine.upgrade()
-        self.restart_engine()
+        self.engine.restart()
+        self.engine.import_image()
+        self.install()
 
     def rejoin(self):
         """The containers keep running."""
@@ -135,7 +139,8 @@ class Node:
     def replace(self):
         """A new host gets the name and the address of one that has died."""
         self.agent.kill()
-        self.uninstall()
+        self.remove_containers()
+        self.engine.cli("network", "rm", "fairlead")
         self.engine.stop()
         self.host.shell(FORGET_NETWORK_STATE)
         shutil.rmtree(self.agent.state)
@@ -219,6 +224,8 @@ def start_nodes(case):
 
 def run_seeds(case, seeds=(1, 2)):
     nodes, paths = start_nodes(case)
+    # The hosts will not be as a profile leaves them.
+    case.agents.clear()
 
     def expect_served(name):
         running = {container for node in nodes for container in node.running}
@@ -247,8 +254,6 @@ def run_seeds(case, seeds=(1, 2)):
         case.expect_exit(f"seed {seed}: check exits 0", 0, "check")
         if case.failures:
             break
-    # The hosts are not as a profile leaves them.
-    case.agents.clear()
 
 
 def register_only(seeds):

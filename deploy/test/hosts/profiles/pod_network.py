@@ -55,7 +55,9 @@ def start(case, make_engine, *flags, firewall=None, forwarding=True):
     pods = Pods(case, engine, "--open-firewall")
     if not forwarding:
         # The engine has turned forwarding on, and with it the kernel has turned redirects off.
-        kept = [name for name in case.sysctls_before if not name.endswith(("forward", "forwarding", "all/accept_redirects"))]
+        kept = [
+            name for name in case.sysctls_before if not name.endswith(("forward", "forwarding", "all/accept_redirects"))
+        ]
         case.sysctls_before = {name: case.sysctls_before[name] for name in kept}
     if firewall is start_firewalld:
         added = set(host_state.named_objects(case.n1, case.in_vm)) - before
