@@ -234,21 +234,31 @@ impl<'a> Lookup<'a, '_> {
         // The sort is stable, so hosts of the same kind stay in the order of their Services' names.
         hosts.sort_by_key(Host::name_kind);
         let range = self.data.service_range(address);
+        let zone = reverse::zone(range.unwrap_or(address.into()), address);
         let found = match (hosts.is_empty(), range) {
             (true, None) => Found::Outside,
             (true, Some(_)) => Found::NoSuchName,
             (false, _) if self.wants(RecordType::PTR) => Found::Ptr(hosts),
-            (false, _) => Found::NoData,
+            (false, _) => self.zone_records(&zone),
         };
-        let reverse_zone = Some(reverse::zone(range.unwrap_or(address.into()), address));
+        Resolution { aliases: Vec::new(), found, reverse_zone: Some(zone) }
+    }
+
+    /// Looks up a name that has reverse names below it. Within a Service range it exists.
+    fn reverse_branch(&self, network: IpNet) -> Resolution<'a> {
+        let range = self.data.service_range(network.addr()).filter(|range| range.contains(&network));
+        let reverse_zone = range.map(|range| reverse::zone(range, network.addr()));
+        let found = reverse_zone.as_ref().map_or(Found::Outside, |zone| self.zone_records(zone));
         Resolution { aliases: Vec::new(), found, reverse_zone }
     }
 
-    /// Looks up a name that has reverse names below it. Within a Service range it exists, and has no records.
-    fn reverse_branch(&self, network: IpNet) -> Resolution<'a> {
-        let range = self.data.service_range(network.addr()).filter(|range| range.contains(&network));
-        let found = if range.is_some() { Found::NoData } else { Found::Outside };
-        Resolution { aliases: Vec::new(), found, reverse_zone: range.map(|range| reverse::zone(range, network.addr())) }
+    /// Returns the SOA or NS record if the queried name is the apex of the reverse `zone`.
+    fn zone_records(&self, zone: &Name) -> Found<'a> {
+        match *zone == self.query.name {
+            true if self.wants(RecordType::SOA) => Found::Soa,
+            true if self.wants(RecordType::NS) => Found::Ns,
+            _ => Found::NoData,
+        }
     }
 }
 
