@@ -39,6 +39,27 @@ const DEBOUNCE: Duration = Duration::from_millis(20);
 /// How long a scan waits for the directory or a file, and the interval between scans while one does not respond.
 const READ_WAIT: Duration = Duration::from_secs(3);
 
+const MANIFEST_SUFFIXES: [&str; 3] = [".yaml", ".yml", ".json"];
+/// The names of files that a person or a program has set aside, or is still writing, have one of these parts.
+const SET_ASIDE: [&str; 16] = [
+    "~",
+    "#",
+    ".bak",
+    ".backup",
+    ".orig",
+    ".old",
+    ".save",
+    ".disabled",
+    ".off",
+    ".example",
+    ".sample",
+    ".tmp",
+    ".new",
+    ".dpkg-",
+    ".rpm",
+    ".ucf-",
+];
+
 /// A file with an ID that changes at every boot.
 const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
 
@@ -134,7 +155,7 @@ impl DirectoryScanner {
             Err(error) => return (Err(format!("{}: {error}", self.dir.display())), None),
         };
         let mut snapshot = SourceSnapshot::default();
-        for name in names.split_off(MAX_FILES.min(names.len())) {
+        for name in names.split_off(MAX_FILES.min(names.len())).into_iter().filter(|name| is_manifest(name)) {
             snapshot
                 .problems
                 .push((name.clone(), format!("ignored: the directory has more than {MAX_FILES} manifest files")));
@@ -208,6 +229,14 @@ impl DirectoryScanner {
 
 impl CachedFile {
     fn add_to_snapshot(&self, name: &str, boot_id: &str, snapshot: &mut SourceSnapshot) {
+        if !is_manifest(name) {
+            let has_workloads = self.problem.is_none() && self.specs.as_ref().is_some_and(|specs| !specs.is_empty());
+            if has_workloads && self.missing_since.is_none() {
+                let problem = "ignored: the name of a workload file must end in .yaml, .yml or .json";
+                snapshot.problems.push((name.to_owned(), problem.to_owned()));
+            }
+            return;
+        }
         if let Some(problem) = &self.problem {
             let consequence =
                 if self.specs.is_some() { "the last valid version stays in use" } else { "its pods stay as they are" };
@@ -231,20 +260,24 @@ fn reader_of(path: &Path) -> DiskWorker {
     DiskWorker::new(format!("reading {}", path.display()), READ_WAIT)
 }
 
-/// Returns the sorted names of the manifests in `dir`. Skips hidden files, such as editors' temporary files and the
-/// directories used for atomic swaps.
+fn is_manifest(name: &str) -> bool {
+    let name = name.to_lowercase();
+    MANIFEST_SUFFIXES.iter().any(|suffix| name.ends_with(suffix))
+}
+
+/// Returns the names of the manifests in `dir`, sorted, followed by those of the files that may be misnamed ones. Skips
+/// hidden files, such as editors' temporary files and the directories used for atomic swaps.
 fn manifest_names(dir: &Path) -> io::Result<Vec<String>> {
     let mut names = Vec::new();
     for entry in fs::read_dir(dir)? {
-        let Ok(name) = entry?.file_name().into_string() else {
-            continue;
-        };
-        let is_manifest = [".yaml", ".yml", ".json"].iter().any(|extension| name.ends_with(extension));
-        if is_manifest && !name.starts_with('.') {
+        // A name that is not UTF-8 is then reported as a file that cannot be read.
+        let name = entry?.file_name().to_string_lossy().into_owned();
+        let is_set_aside = SET_ASIDE.iter().any(|part| name.contains(part));
+        if !name.starts_with('.') && (is_manifest(&name) || !is_set_aside) {
             names.push(name);
         }
     }
-    names.sort();
+    names.sort_by_cached_key(|name| (!is_manifest(name), name.clone()));
     Ok(names)
 }
 
@@ -377,6 +410,18 @@ mod tests {
 
     fn all_manifests(dir: &Path) -> BTreeSet<String> {
         manifest_names(dir).unwrap_or_default().into_iter().collect()
+    }
+
+    #[test]
+    fn workload_file_is_read_or_reported_unless_it_is_set_aside() {
+        let dir = tempfile::tempdir().unwrap();
+        for name in ["web.YAML", "web.yaml.txt", "web", "web.yaml.bak", "web.yaml~"] {
+            fs::write(dir.path().join(name), WEB).unwrap();
+        }
+        fs::write(dir.path().join("check.sh"), "#!/bin/sh\nexit 0\n").unwrap();
+        let snapshot = scan(&mut DirectoryScanner::new(dir.path().to_owned())).unwrap();
+        assert_eq!(Vec::from_iter(snapshot.workloads.iter().map(|workload| &workload.origin)), ["web.YAML"]);
+        assert_eq!(Vec::from_iter(snapshot.problems.iter().map(|(name, _)| name)), ["web", "web.yaml.txt"]);
     }
 
     /// Scans as if inotify had reported every file as complete.
