@@ -117,8 +117,8 @@ pub(crate) async fn run_with(
     let millis = |duration: Duration| u64::try_from(duration.as_millis()).unwrap_or(u64::MAX);
     let directory = schedule.folder.display().to_string();
     status.send_replace(BackupStatus { directory, interval_ms: millis(schedule.every), newest_ms: 0 });
-    // A file does not show its recipients, and they may have changed since an earlier run wrote it.
-    let mut can_reuse = recipients.is_none();
+    // The revision would not do, because changes of roles, tokens, CAs and members take none.
+    let mut saved_digest = None;
     let check_interval = (schedule.every / 10).clamp(CHECK_INTERVAL_BOUNDS.1, CHECK_INTERVAL_BOUNDS.0);
     let (name, folder) = (consensus.status().name, schedule.folder.display());
     let alarm_message = |error: String| format!("{name}: failed to write a backup to {folder}: {error}");
@@ -132,7 +132,7 @@ pub(crate) async fn run_with(
         let result = tokio::select! {
             () = cancel.cancelled() => return,
             () = report_stall => continue,
-            result = back_up_if_due(&consensus, &schedule, recipients.clone(), can_reuse) => result,
+            result = back_up_if_due(&consensus, &schedule, recipients.clone(), saved_digest.as_deref()) => result,
         };
         let set_age = |age| status.send_modify(|status| status.newest_ms = now_ms().saturating_sub(millis(age)));
         let (problem, delay) = match result {
@@ -140,8 +140,8 @@ pub(crate) async fn run_with(
                 set_age(age);
                 (None, check_interval)
             }
-            Ok(Attempt::Saved) => {
-                can_reuse = true;
+            Ok(Attempt::Saved { digest }) => {
+                saved_digest = Some(digest);
                 set_age(Duration::ZERO);
                 (None, check_interval)
             }
@@ -166,15 +166,18 @@ enum Attempt {
         age: Duration,
     },
     NoQuorum(String),
-    Saved,
+    /// The newest backup has the state with this digest.
+    Saved {
+        digest: String,
+    },
 }
 
-/// Writes a backup if one is due. With `can_reuse`, the newest file stands in for a backup of the same revision.
+/// Writes a backup if one is due. `saved_digest` is that of the state in the last one that this process has written.
 async fn back_up_if_due(
     consensus: &Consensus,
     schedule: &Schedule,
     recipients: Option<Recipients>,
-    can_reuse: bool,
+    saved_digest: Option<&str>,
 ) -> Result<Attempt, String> {
     let cluster = consensus.local_snapshot().state.settings().cluster_id.clone();
     if cluster.is_empty() {
@@ -196,9 +199,11 @@ async fn back_up_if_due(
     }
     let (snapshot, position) = consensus.snapshot_with_position();
     let revision = snapshot.state.revision();
+    let digest = snapshot.state.digest_hex();
+    let is_unchanged = saved_digest == Some(&digest);
     let keep = schedule.keep;
     let work = move || -> io::Result<()> {
-        if let Some(newest) = newest.filter(|newest| can_reuse && newest.revision == revision) {
+        if let Some(newest) = newest.filter(|newest| is_unchanged && newest.revision == revision) {
             // The state is unchanged, so mark the existing backup as fresh instead of writing another.
             return File::open(folder.join(newest.name))?.set_modified(SystemTime::now());
         }
@@ -218,7 +223,7 @@ async fn back_up_if_due(
         }
         Ok(())
     };
-    off_runtime(work).await.map(|()| Attempt::Saved)
+    off_runtime(work).await.map(|()| Attempt::Saved { digest })
 }
 
 async fn off_runtime<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, String> {
