@@ -69,7 +69,9 @@ impl WorkloadsService {
     }
 
     async fn propose_once(&self, node: &str, id: Option<RequestId>, command: command::Kind) -> Result<Outcome, Status> {
-        if let (command::Kind::Put(_), Some(message)) = (&command, self.quota.node_rejection_reason()) {
+        if let (command::Kind::Put(_), Some(message)) = (&command, self.quota.node_rejection_reason())
+            && !crate::maintenance::quota::shrinks(&self.consensus.local_snapshot().state, &command)
+        {
             return Err(status::storage_full(&message));
         }
         self.writer

@@ -1,15 +1,18 @@
 //! Checks the size of the state against its quota, and the members' free disk space.
 //!
-//! At either limit, writes that need space are rejected before a full disk can stop a member. Deletions still work, and
-//! the space that they free is reused automatically.
+//! At either limit, writes that need space are rejected before a full disk can stop a member. Those that shrink the
+//! state still work, and the space that they free is reused automatically.
 //!
 //! The quota applies to the replicated state, so all members reject writes at the same point. Low disk space blocks
 //! writes only if losing the affected voters would lose the quorum. [`evaluate_usage`] is pure.
 //!
-//! Nodes have a reserve above the quota, so that pods can still be replaced after a user has filled it.
+//! Nodes have a reserve beyond both limits, so that pods can still be replaced.
 
+use crate::machine::{State, apply_partial};
 use crate::raft::Consensus;
 use crate::runtime::alarms::Alarms;
+use crate::runtime::time::stamp;
+use fairlead_proto::internal::v1::command;
 use fairlead_proto::lock::MutexExt as _;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
@@ -20,13 +23,15 @@ use tokio_util::sync::CancellationToken;
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 const MIB: u64 = 1024 * 1024;
 /// Size of the Raft log, in bytes, above which its older half is purged.
-const MAX_LOG_BYTES: u64 = 256 * MIB;
+const MAX_LOG_BYTES: u64 = 128 * MIB;
 /// Once the quota is reached, writes resume below this percentage of it, to avoid flapping.
 const RESUME_PERCENT: u64 = 95;
 /// The size of the nodes' reserve, as a percentage of the quota.
 const RESERVE_PERCENT: u64 = 10;
 /// The smallest reserve, in bytes.
 const MIN_RESERVE_BYTES: u64 = 4 * MIB;
+/// Nodes write until this percentage of the minimum free space is left.
+const NODES_MIN_FREE_PERCENT: u64 = 25;
 /// For this many checks after the quota is reached, users' writes that a member had already accepted may still arrive.
 const SETTLING_CHECKS: u32 = 5;
 
@@ -128,9 +133,17 @@ impl NodeReserve {
         }
         let reserve = (limits.quota / 100 * RESERVE_PERCENT).max(MIN_RESERVE_BYTES);
         let quota = if limits.quota == 0 { 0 } else { self.start.saturating_add(reserve) };
-        self.decision = evaluate_usage(Limits { quota, ..limits }, usage, &self.decision);
+        let min_free = limits.min_free / 100 * NODES_MIN_FREE_PERCENT;
+        self.decision = evaluate_usage(Limits { quota, min_free }, usage, &self.decision);
         is_blocked && self.decision.refuse.is_some()
     }
+}
+
+/// Returns whether `command` would make `state` smaller.
+pub(crate) fn shrinks(state: &State, command: &command::Kind) -> bool {
+    let mut copy = state.clone();
+    apply_partial(&mut copy, stamp(command.clone(), None));
+    copy.bytes() < state.bytes()
 }
 
 /// Formats `bytes` as MiB. Values below 10 MiB get one decimal, because "1 MiB of the 1 MiB" is not informative.
@@ -276,6 +289,7 @@ mod tests {
         assert_eq!(blocked(160, 900), (true, true));
         assert_eq!(blocked(150, 900), (true, false));
         assert_eq!(blocked(90, 900), (false, false));
+        assert_eq!(blocked(90, 190), (true, false), "pods are replaced just below the minimum");
         assert_eq!(blocked(90, 1), (true, true), "full disks leave no reserve");
     }
 

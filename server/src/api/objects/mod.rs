@@ -194,7 +194,9 @@ impl ObjectsService {
             apply_partial(&mut copy, stamp(command, None)).full_outcome()
         } else if let Some(rejected) = self.check_machine_version(&command).await? {
             rejected
-        } else if let (true, Some(reason)) = (is_subject_to_quota(&command), self.quota.rejection_reason()) {
+        } else if let (true, Some(reason)) = (is_subject_to_quota(&command), self.quota.rejection_reason())
+            && !crate::maintenance::quota::shrinks(&self.consensus.local_snapshot().state, &command)
+        {
             return Err(status::storage_full(&reason));
         } else {
             let request_id = options.request_id.clone();
