@@ -178,7 +178,13 @@ impl History {
             }
         }
         self.decoded = (count, bytes);
-        while self.len() > MAX_HISTORY_EVENTS || (self.bytes > MAX_HISTORY_BYTES && self.len() > 1) {
+        self.shrink_to(MAX_HISTORY_BYTES);
+        (self.compacted > before).then_some(self.compacted)
+    }
+
+    /// Evicts the oldest events until the rest count as at most `max_bytes`, or only one is left.
+    pub fn shrink_to(&mut self, max_bytes: usize) {
+        while self.len() > MAX_HISTORY_EVENTS || (self.bytes > max_bytes && self.len() > 1) {
             let Some((revision, event)) = self.events.pop_front() else { break };
             self.bytes = self.bytes.saturating_sub(event.size_bytes());
             self.compacted = revision;
@@ -186,7 +192,6 @@ impl History {
                 self.deleted_namespaces.remove_mut(&event.key.name);
             }
         }
-        (self.compacted > before).then_some(self.compacted)
     }
 
     fn insert(&mut self, revision: u64, event: Event) {

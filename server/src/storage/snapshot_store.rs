@@ -21,6 +21,9 @@ use tokio::io::AsyncWriteExt as _;
 
 const CURRENT_FILE: &str = "current";
 const TEMP_SUFFIX: &str = ".partial";
+/// How much of the history a snapshot has. The file holds each event's object twice, and two files may exist at once. A
+/// member that installs it only lets watches resume from fewer revisions.
+const MAX_HISTORY_BYTES: usize = 32 << 20;
 
 /// A snapshot file with its metadata, in the form that openraft uses.
 pub type RaftSnapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
@@ -143,9 +146,10 @@ impl SnapshotStore {
         self.0.directory.join(format!("{temp_id}{TEMP_SUFFIX}"))
     }
 
-    /// Returns a builder for a snapshot of exactly this `state`.
+    /// Returns a builder for a snapshot of exactly this `state`, with the newest part of its history.
     #[must_use]
-    pub fn builder(&self, meta: SnapshotMeta, state: Snapshot) -> SnapshotBuilder {
+    pub fn builder(&self, meta: SnapshotMeta, mut state: Snapshot) -> SnapshotBuilder {
+        state.history.shrink_to(MAX_HISTORY_BYTES);
         let store = self.clone();
         SnapshotBuilder { store, meta, state }
     }
