@@ -4,10 +4,12 @@
 //! so addresses can change and load balancers can sit in front of the servers.
 
 mod rejection;
+mod traffic;
 mod unverified;
 mod validity;
 
 pub use rejection::{is_ca_mismatch, is_certificate_rejection};
+pub use traffic::{Traffic, configure_socket};
 pub use unverified::unverified_client_config;
 pub use validity::Validity;
 
@@ -28,9 +30,9 @@ use std::io;
 use std::sync::{Arc, RwLock};
 use std::time::Duration;
 use tokio::io::AsyncBufReadExt as _;
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tonic::transport::{Channel, Endpoint};
+use traffic::Counted;
 
 #[cfg(not(without_compat))]
 #[doc(hidden)]
@@ -213,24 +215,39 @@ impl ServerCertVerifier for PinnedCaVerifier {
 /// Opens gRPC connections, with or without TLS. Cheap to clone. Clones share their TLS configuration, so renewed
 /// credentials apply to every later connection.
 #[derive(Clone, Debug, Default)]
-pub struct Transport(Option<Arc<RwLock<Arc<ClientConfig>>>>);
+pub struct Transport {
+    config: Option<Arc<RwLock<Arc<ClientConfig>>>>,
+    traffic: Option<Traffic>,
+}
 
 impl Transport {
     /// Creates a plaintext transport.
     #[must_use]
     pub fn plain() -> Self {
-        Self(None)
+        Self::default()
     }
 
     /// Creates a TLS transport.
     #[must_use]
     pub fn tls(config: ClientConfig) -> Self {
-        Self(Some(Arc::new(RwLock::new(Arc::new(config)))))
+        Self { config: Some(Arc::new(RwLock::new(Arc::new(config)))), traffic: None }
+    }
+
+    /// Returns a clone whose connections count towards `traffic`.
+    #[must_use]
+    pub fn counting(&self, traffic: &Traffic) -> Self {
+        Self { config: self.config.clone(), traffic: Some(traffic.clone()) }
+    }
+
+    /// Returns a function that tells whether [`Self::renew`] has been called since this call.
+    pub fn renewal(&self) -> impl Fn() -> bool + Send + Sync + use<> {
+        let (transport, before) = (self.clone(), self.config());
+        move || transport.config().as_ref().map(Arc::as_ptr) != before.as_ref().map(Arc::as_ptr)
     }
 
     /// Replaces the TLS configuration for later connections. Does nothing on a plaintext transport.
     pub fn renew(&self, config: ClientConfig) {
-        if let Some(shared_config) = &self.0 {
+        if let Some(shared_config) = &self.config {
             *ignore_poison(shared_config.write()) = Arc::new(config);
         }
     }
@@ -238,11 +255,11 @@ impl Transport {
     /// Returns whether this transport uses TLS.
     #[must_use]
     pub fn is_tls(&self) -> bool {
-        self.0.is_some()
+        self.config.is_some()
     }
 
     fn config(&self) -> Option<Arc<ClientConfig>> {
-        let shared_config = self.0.as_ref()?;
+        let shared_config = self.config.as_ref()?;
         Some(ignore_poison(shared_config.read()).clone())
     }
 
@@ -252,9 +269,9 @@ impl Transport {
     /// Returns tonic's transport error, whose innermost source is the root cause. See also
     /// [`is_certificate_rejection`].
     pub async fn connect(&self, endpoint: Endpoint, name: &'static str) -> Result<Channel, tonic::transport::Error> {
-        match (&self.0, simulation::network()) {
-            (None, None) if has_host_name(&endpoint) => {
-                endpoint.connect_with_connector(tower::service_fn(connect_plain)).await
+        match (&self.config, simulation::network()) {
+            (None, None) if self.needs_own_connector(&endpoint) => {
+                endpoint.connect_with_connector(self.plain_connector()).await
             }
             (None, None) => endpoint.connect().await,
             (None, Some(network)) => endpoint.connect_with_connector(simulated_connector(network)).await,
@@ -265,9 +282,9 @@ impl Transport {
     /// Like [`Self::connect`], but connects on first use and reconnects whenever the connection is lost.
     #[must_use]
     pub fn connect_lazy(&self, endpoint: &Endpoint, name: String) -> Channel {
-        match (&self.0, simulation::network()) {
-            (None, None) if has_host_name(endpoint) => {
-                endpoint.connect_with_connector_lazy(tower::service_fn(connect_plain))
+        match (&self.config, simulation::network()) {
+            (None, None) if self.needs_own_connector(endpoint) => {
+                endpoint.connect_with_connector_lazy(self.plain_connector())
             }
             (None, None) => endpoint.connect_lazy(),
             (None, Some(network)) => endpoint.connect_with_connector_lazy(simulated_connector(network)),
@@ -275,14 +292,31 @@ impl Transport {
         }
     }
 
+    fn needs_own_connector(&self, endpoint: &Endpoint) -> bool {
+        self.traffic.is_some() || has_host_name(endpoint)
+    }
+
+    fn plain_connector(
+        &self,
+    ) -> impl tower::Service<
+        http::Uri,
+        Response = TokioIo<Counted>,
+        Error = io::Error,
+        Future = impl Future<Output = io::Result<TokioIo<Counted>>> + Send,
+    > + Send
+    + 'static {
+        let traffic = self.traffic.clone();
+        tower::service_fn(move |uri| connect_plain(uri, traffic.clone()))
+    }
+
     fn connector(
         &self,
         name: String,
     ) -> impl tower::Service<
         http::Uri,
-        Response = TokioIo<tokio_rustls::client::TlsStream<TcpStream>>,
+        Response = TokioIo<tokio_rustls::client::TlsStream<Counted>>,
         Error = std::io::Error,
-        Future = impl Future<Output = std::io::Result<TokioIo<tokio_rustls::client::TlsStream<TcpStream>>>> + Send,
+        Future = impl Future<Output = std::io::Result<TokioIo<tokio_rustls::client::TlsStream<Counted>>>> + Send,
     > + Send
     + 'static {
         let transport = self.clone();
@@ -290,7 +324,7 @@ impl Transport {
             let (transport, name) = (transport.clone(), name.clone());
             async move {
                 let config = transport.config().ok_or_else(|| std::io::Error::other("TLS is not configured"))?;
-                let tcp = connect_plain(uri).await?.into_inner();
+                let tcp = connect_plain(uri, transport.traffic.clone()).await?.into_inner();
                 let stream = handshake(&config, name, tcp).await;
                 stream.map(TokioIo::new).map_err(|error| rejection::explain(error, &config))
             }
@@ -303,18 +337,18 @@ fn has_host_name(endpoint: &Endpoint) -> bool {
     endpoint.uri().host().is_some_and(|host| host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_err())
 }
 
-async fn connect_plain(uri: http::Uri) -> io::Result<TokioIo<TcpStream>> {
+async fn connect_plain(uri: http::Uri, traffic: Option<Traffic>) -> io::Result<TokioIo<Counted>> {
     let tcp =
         resolve::connect(&format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(7400))).await?;
-    tcp.set_nodelay(true)?;
-    Ok(TokioIo::new(tcp))
+    configure_socket(&tcp)?;
+    Ok(TokioIo::new(Counted { tcp, traffic: traffic.unwrap_or_default() }))
 }
 
 async fn handshake(
     config: &Arc<ClientConfig>,
     name: String,
-    tcp: TcpStream,
-) -> io::Result<tokio_rustls::client::TlsStream<TcpStream>> {
+    tcp: Counted,
+) -> io::Result<tokio_rustls::client::TlsStream<Counted>> {
     // Members skip the wait below, because it would add a round trip to elections.
     let awaits_acceptance = name == SERVER_NAME && config.client_auth_cert_resolver.has_certs();
     let name = ServerName::try_from(name).map_err(io::Error::other)?;
