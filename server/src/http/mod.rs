@@ -96,7 +96,7 @@ pub async fn run_server(
     limits: Limits,
     cancel: CancellationToken,
 ) -> std::io::Result<()> {
-    let connection_limit = ConnectionLimit::new(limits.connections);
+    let connection_limit = ConnectionLimit::new(listener.port.connections(limits.connections));
     let mut builder = auto::Builder::new(TokioExecutor::new());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(limits.head_within).max_buf_size(MAX_BUFFER);
     builder.http2().timer(TokioTimer::new()).max_concurrent_streams(limits.streams).max_header_list_size(MAX_HEADERS);

@@ -5,7 +5,7 @@
 //!
 //! A certificate is renewed with the CAs in the replicated state after two thirds of its lifetime, when the CAs or the
 //! member's names change, and when it is not valid yet because the clock was ahead. That needs no quorum. New
-//! connections use the newest certificate; open connections are unaffected.
+//! connections use the newest certificate. An open one is closed once its client's certificate is no longer valid.
 
 mod admin;
 
@@ -86,6 +86,8 @@ pub struct MemberCertificates {
     current: Mutex<[Credentials; 2]>,
     server_configs: [RwLock<Arc<ServerConfig>>; 2],
     revocations: RevocationList,
+    /// Tracks the other members' connections. Their certificates cannot be revoked.
+    peer_connections: RevocationList,
     /// The transport for connections to other members.
     pub peers: Transport,
 }
@@ -151,7 +153,29 @@ impl MemberCertificates {
             RwLock::new(Arc::new(build_server_config(Purpose::Client, &current[1], &revocations)?)),
         ];
         let peers = Transport::tls(tls::client_config(&current[0])?);
-        Ok(Self { config, dir, current: Mutex::new(current), server_configs, revocations, peers })
+        let peer_connections = RevocationList::default();
+        let this =
+            Self { config, dir, current: Mutex::new(current), server_configs, revocations, peer_connections, peers };
+        // This records which CAs are trusted at first.
+        this.end_outdated_connections();
+        Ok(this)
+    }
+
+    pub(crate) fn peer_connections(&self) -> RevocationList {
+        self.peer_connections.clone()
+    }
+
+    fn end_outdated_connections(&self) {
+        let now_s = i64::try_from(now_ms() / 1_000).unwrap_or(i64::MAX);
+        self.revocations.end_outdated(&self.credentials(Purpose::Client).ca, now_s);
+        self.peer_connections.end_outdated(&self.credentials(Purpose::Peer).ca, now_s);
+    }
+
+    async fn watch_connections(&self) {
+        loop {
+            tokio::time::sleep(self.check_interval()).await;
+            self.end_outdated_connections();
+        }
     }
 
     /// Returns the revocations that the client-facing ports enforce.
@@ -187,6 +211,7 @@ impl MemberCertificates {
             () = cancel.cancelled() => {}
             () = self.follow_revocations(&consensus) => {}
             () = self.keep_current(&consensus, &proposer) => {}
+            () = self.watch_connections() => {}
         }
     }
 
@@ -298,6 +323,8 @@ impl MemberCertificates {
         if purpose == Purpose::Peer {
             self.peers.renew(tls::client_config(&renewed)?);
         }
+        // The CAs that were trusted until now may have come and gone since the last check.
+        self.end_outdated_connections();
         self.current.locked()[index(purpose)] = renewed;
         tracing::info!(purpose = purpose.name(), reason, "renewed this member's certificate");
         Ok(true)

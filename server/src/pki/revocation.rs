@@ -1,4 +1,5 @@
-//! Rejects revoked certificates in TLS handshakes, and marks the open connections that use one.
+//! Rejects revoked certificates in TLS handshakes, and marks the open connections that use one, or one that has expired or
+//! whose CA is retired.
 //!
 //! A revocation names a user or node and has a random ID. Certificates that are issued to that name afterwards contain
 //! the ID, and every other certificate with the name is revoked. This needs neither a list of issued certificates nor a
@@ -25,6 +26,21 @@ use x509_parser::prelude::{FromDer as _, X509Certificate};
 /// Precedes the revocation ID in the organizational unit of a certificate's subject.
 pub(super) const ID_PREFIX: &str = "after-revocation:";
 
+/// Starts an ID that sorts by its time. Random IDs have only hex digits.
+const ORDERED_PREFIX: &str = "t";
+
+/// Returns an ID that does not revoke the certificates with a later one. After a restore, those are of nodes that have
+/// joined again since the backup.
+pub(crate) fn ordered_id(made_at_ms: u64, random: &str) -> String {
+    format!("{ORDERED_PREFIX}{made_at_ms:012x}{random}")
+}
+
+/// Returns whether a revocation with the ID `required` leaves a certificate with the ID `id` valid.
+fn accepts(required: &str, id: &str) -> bool {
+    let are_ordered = required.starts_with(ORDERED_PREFIX) && id.starts_with(ORDERED_PREFIX);
+    id == required || (are_ordered && id > required)
+}
+
 /// Returns the stored revocations, ordered by subject.
 pub fn revocations(state: &State) -> impl Iterator<Item = &Revocation> {
     state.access(REVOCATION_PREFIX).filter_map(|(_, record)| as_revocation(record))
@@ -39,7 +55,7 @@ pub(super) fn required_id<'a>(state: &'a State, subject: &str) -> Option<&'a str
 #[must_use]
 pub fn is_revoked(state: &State, certificate: &CertificateDer<'_>) -> bool {
     let holder = Holder::of(certificate);
-    required_id(state, &holder.subject).is_some_and(|id| id != holder.id)
+    required_id(state, &holder.subject).is_some_and(|required| !accepts(required, &holder.id))
 }
 
 fn as_revocation(record: &AccessRecord) -> Option<&Revocation> {
@@ -55,19 +71,28 @@ struct Holder {
     subject: String,
     /// Empty if the certificate was issued before any revocation.
     id: String,
+    issuer: String,
+    /// In seconds since the Unix epoch.
+    not_after: i64,
 }
 
 impl Holder {
     fn of(certificate: &CertificateDer<'_>) -> Self {
-        let id = X509Certificate::from_der(certificate).ok().and_then(|(_, parsed)| {
+        let parsed = X509Certificate::from_der(certificate).ok().map(|(_, parsed)| parsed);
+        let id = parsed.as_ref().and_then(|parsed| {
             let unit = parsed.subject().iter_organizational_unit().next()?.as_str().ok()?;
             unit.strip_prefix(ID_PREFIX).map(str::to_owned)
         });
-        Self { subject: Identity::from_certificate(certificate).to_string(), id: id.unwrap_or_default() }
+        Self {
+            subject: Identity::from_certificate(certificate).to_string(),
+            id: id.unwrap_or_default(),
+            issuer: parsed.as_ref().map(|parsed| parsed.issuer().to_string()).unwrap_or_default(),
+            not_after: parsed.map_or(0, |parsed| parsed.validity().not_after.timestamp()),
+        }
     }
 
     fn is_revoked(&self, ids: &BTreeMap<String, String>) -> bool {
-        ids.get(&self.subject).is_some_and(|id| *id != self.id)
+        ids.get(&self.subject).is_some_and(|required| !accepts(required, &self.id))
     }
 }
 
@@ -82,6 +107,8 @@ struct Shared {
     /// Bounded by the listeners' connection limits.
     connections: BTreeMap<u64, (Holder, Arc<Flag>)>,
     next_key: u64,
+    /// When each CA was last trusted, by subject. A certificate of an unknown CA is of a newer one, which is cross-signed.
+    trusted_at: BTreeMap<String, i64>,
 }
 
 #[derive(Debug, Default)]
@@ -108,6 +135,23 @@ impl RevocationList {
             }
         }
         shared.ids = ids;
+    }
+
+    /// Marks the connections whose certificates have expired, or are of a CA that is no longer in `bundle`.
+    pub(crate) fn end_outdated(&self, bundle: &str, now_s: i64) {
+        let mut shared = self.0.locked();
+        for authority in fairlead_proto::tls::parse_certificates(bundle, "the CA").unwrap_or_default() {
+            let subject = X509Certificate::from_der(&authority).map(|(_, parsed)| parsed.subject().to_string());
+            shared.trusted_at.extend(subject.ok().map(|subject| (subject, now_s)));
+        }
+        for (holder, flag) in shared.connections.values() {
+            let is_retired = shared.trusted_at.get(&holder.issuer).is_some_and(|trusted_at| *trusted_at != now_s);
+            if (is_retired || now_s > holder.not_after) && !flag.is_revoked.swap(true, Ordering::AcqRel) {
+                let reason = if is_retired { "its CA was retired" } else { "its certificate has expired" };
+                tracing::info!(identity = holder.subject, "closing a connection because {reason}");
+                flag.task.wake();
+            }
+        }
     }
 
     /// Tracks a connection that was authenticated with `certificate`, until the result is dropped.

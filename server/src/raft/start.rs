@@ -17,13 +17,14 @@ use crate::raft::rejoin;
 use crate::raft::rollback::RollbackDetector;
 use crate::raft::service::{MAX_INCOMING_SNAPSHOTS, PeerApi, PeerService};
 use crate::raft::{Consensus, Inner, Timing};
+use crate::runtime::open_files::Port;
 use crate::storage::data_dir::{self, cluster_file};
 use crate::storage::joined::JoinRecord;
 use crate::storage::raft_types::fingerprint;
 use crate::storage::raft_types::{MemberAddress, member_id};
 use crate::storage::{Identity, OpenError, Storage, backup, recover};
 use crate::transport::grpc;
-use crate::transport::listener::{Connection, ListenSocket, Security, connections};
+use crate::transport::listener::{Connection, ListenSocket, Security, port_connections};
 use crate::transport::trace_layer::TraceLayer;
 use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::internal::v1::peer_greetings_server::PeerGreetingsServer;
@@ -157,13 +158,14 @@ impl Consensus {
     /// # Errors
     /// See [`StartError`].
     pub async fn start(config: ConsensusConfig, api: Arc<dyn PeerApi>) -> Result<Self, StartError> {
-        Self::start_advertising(config, Advertising::default(), api).await
+        Self::start_advertising(config, Advertising::default(), None, api).await
     }
 
     /// Like [`Self::start`], for a member that may have another peer address than the one in `initial_cluster`.
     pub(crate) async fn start_advertising(
         config: ConsensusConfig,
         advertising: Advertising,
+        peer_connections: Option<crate::pki::revocation::RevocationList>,
         api: Arc<dyn PeerApi>,
     ) -> Result<Self, StartError> {
         if config.joined.is_none() {
@@ -199,7 +201,11 @@ impl Consensus {
         };
         tokio::spawn(log_panic(
             "peer service",
-            serve(connections(listener, config.security.clone()), service, cancel.clone()),
+            serve(
+                port_connections(listener, config.security.clone(), peer_connections, Port::Peer),
+                service,
+                cancel.clone(),
+            ),
         ));
         let mut opened = config.opened.clone();
         // Only a new single server delays its startup notification until the cluster is initialized. With several members,
@@ -469,7 +475,7 @@ async fn serve(connections: ReceiverStream<Connection>, service: PeerService, ca
         .max_encoding_message_size(MAX_MESSAGE_BYTES);
     let routes = tonic::service::Routes::new(service).add_service(reads).add_service(health).add_service(greetings);
     let service = TraceLayer { begins: false }.layer(routes.prepare());
-    let serving = grpc::run_server(connections, service, grpc::Limits::MEMBERS, cancel.clone());
+    let serving = grpc::run_server(connections, service, grpc::Limits::MEMBERS.within(Port::Peer), cancel.clone());
     // Peer streams never end on their own, so cut them off after a grace period.
     let grace_period = async {
         cancel.cancelled().await;

@@ -39,6 +39,7 @@ use crate::metrics;
 use crate::raft::proposer::Proposer;
 use crate::raft::{Advertising, Consensus};
 use crate::runtime::metrics::RenderMetrics;
+use crate::runtime::open_files::{self, Port};
 use crate::sync::cache_updater;
 use crate::sync::members;
 use crate::sync::quorum_check;
@@ -106,6 +107,7 @@ async fn serve(
     cancel: CancellationToken,
     started: Option<oneshot::Sender<Consensus>>,
 ) -> Result<(), ServerError> {
+    open_files::raise_limit();
     let listeners = Listeners::open(&config).await?;
     // Streams and listeners stop first, then Raft.
     let serving = cancel.child_token();
@@ -121,9 +123,10 @@ async fn serve(
         () = cancel.cancelled() => return Ok(()),
     };
     let advertising = Advertising { address: options.advertise_peer.clone(), move_error: options.move_error.clone() };
+    let peer_connections = tls_context.certificates.as_ref().map(|certificates| certificates.peer_connections());
     // A member without data waits here for the other members, so this must be cancellable.
     let consensus = tokio::select! {
-        started = Consensus::start_advertising(consensus_config, advertising, peer_api.clone()) => started?,
+        started = Consensus::start_advertising(consensus_config, advertising, peer_connections, peer_api.clone()) => started?,
         () = cancel.cancelled() => return Ok(()),
     };
     dns_consensus.send_replace(Some(consensus.clone()));
@@ -151,11 +154,14 @@ async fn serve(
     let routes = TraceLayer { begins: true }.layer(AuditLayer(tls_context.audit.clone()).layer(guard.layer(routes)));
     let revocations = tls_context.certificates.as_ref().map(|certificates| certificates.load_revocations(&consensus));
     let clients = revocable_connections(listeners.grpc, tls_context.security(), revocations);
-    tasks.spawn_infallible("grpc", grpc::run_server(clients, routes, grpc::Limits::CLIENTS, serving.clone()));
-    let https = tls_context.http_listener("https", listeners.https, config.listen_https)?;
+    tasks.spawn_infallible(
+        "grpc",
+        grpc::run_server(clients, routes, grpc::Limits::CLIENTS.within(Port::Grpc), serving.clone()),
+    );
+    let https = tls_context.http_listener("https", listeners.https, config.listen_https, Port::Rest)?;
     tasks.spawn("https", http::run_server(https, api_router, api_limits, serving.clone()));
     let metrics = metrics_router(&config, &tls_context, &consensus, &nodes);
-    let listener = tls_context.http_listener("metrics", listeners.metrics, config.listen_metrics)?;
+    let listener = tls_context.http_listener("metrics", listeners.metrics, config.listen_metrics, Port::Metrics)?;
     tasks.spawn("metrics", http::run_server(listener, metrics, Limits::METRICS, serving.clone()));
     if let Some(certificates) = &tls_context.certificates {
         tasks.spawn_infallible("certificates", certificates.clone().run(consensus.clone(), proposer, serving.clone()));

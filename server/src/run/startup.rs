@@ -71,9 +71,10 @@ impl TlsContext {
         name: &'static str,
         listener: ListenSocket,
         address: SocketAddr,
+        port: crate::runtime::open_files::Port,
     ) -> Result<HttpListener, ServerError> {
         let revocations = self.certificates.as_ref().map(|certificates| certificates.revocations());
-        HttpListener::revocable(listener, self.security(), revocations).map_err(|error| ServerError::Listen {
+        HttpListener::for_port(listener, self.security(), revocations, port).map_err(|error| ServerError::Listen {
             face: name,
             address,
             error,

@@ -4,6 +4,7 @@ pub mod alarms;
 pub(crate) mod blocking;
 pub(crate) mod latency;
 pub mod metrics;
+pub(crate) mod open_files;
 pub(crate) mod poll_on_wake;
 pub mod time;
 pub mod trace_contexts;

@@ -1,5 +1,6 @@
 //! Opens a data directory: checks its owner and integrity, and loads its contents. A rejected directory keeps its data.
 
+use crate::runtime::open_files;
 use crate::storage::data_versions::{DataVersionStore, DataVersions};
 use crate::storage::disk::Disk;
 use crate::storage::log::LogStore;
@@ -24,6 +25,10 @@ const WRITE_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 /// Number of level 0 files that triggers a compaction. It is high because reads are rare and much of the data is
 /// deleted by then.
 const LEVEL0_COMPACTION_TRIGGER: i32 = 12;
+/// The size of the first level below level 0, and of the files. RocksDB's defaults are eight and four times as large.
+/// Deleted data then stays on the disk for much longer, and a compaction needs more space.
+const BASE_LEVEL_BYTES: u64 = 32 * 1024 * 1024;
+const FILE_BYTES: u64 = 16 * 1024 * 1024;
 /// Size at which RocksDB's own text log is rotated. By default it grows until the next start.
 const MAX_INFO_LOG_BYTES: usize = 4 * 1024 * 1024;
 /// Readahead for each file being compacted.
@@ -371,7 +376,7 @@ fn options(mode: DBRecoveryMode, requires_all_wals: bool) -> Options {
     options.set_compaction_readahead_size(COMPACTION_READAHEAD_BYTES);
     // There is only one writer thread.
     options.set_allow_concurrent_memtable_write(false);
-    options.set_max_open_files(512);
+    options.set_max_open_files(i32::try_from(open_files::for_storage()).unwrap_or(i32::MAX));
     options
 }
 
@@ -403,6 +408,9 @@ fn family_options() -> Options {
     let mut options = Options::default();
     options.set_compression_type(rocksdb::DBCompressionType::Lz4);
     options.set_write_buffer_size(WRITE_BUFFER_BYTES);
+    options.set_level_compaction_dynamic_level_bytes(true);
+    options.set_max_bytes_for_level_base(BASE_LEVEL_BYTES);
+    options.set_target_file_size_base(FILE_BYTES);
     options.set_level_zero_file_num_compaction_trigger(LEVEL0_COMPACTION_TRIGGER);
     options.set_level_zero_slowdown_writes_trigger(3 * LEVEL0_COMPACTION_TRIGGER);
     options.set_level_zero_stop_writes_trigger(5 * LEVEL0_COMPACTION_TRIGGER);

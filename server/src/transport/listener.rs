@@ -3,12 +3,13 @@
 //! Handshakes run concurrently and are limited in number and duration. At the limit, the oldest is evicted, so clients
 //! that connect and send nothing cannot block others.
 //!
-//! Once a connection's client certificate is revoked, every read and write fails. That ends all its requests and streams,
-//! whatever their protocol.
+//! Once a connection's client certificate is revoked or has expired, or its CA is retired, every read and write fails. That
+//! ends all its requests and streams, whatever their protocol.
 
 use crate::pki::Identity;
 use crate::pki::identity::issuer;
 use crate::pki::revocation::{RevocationList, TrackedCertificate};
+use crate::runtime::open_files::Port;
 use crate::transport::connection_limit::ConnectionLimit;
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::simulation::{self, Duplex};
@@ -116,7 +117,7 @@ impl ListenSocket {
         match self {
             Self::Tcp(listener) => {
                 let (tcp, remote) = listener.accept().await?;
-                let _ = tcp.set_nodelay(true);
+                let _ = fairlead_proto::tls::configure_socket(&tcp);
                 Ok((Stream::Plain(tcp), remote))
             }
             Self::Simulated(port) => port.accept().await.map(|(stream, remote)| (Stream::Simulated(stream), remote)),
@@ -137,8 +138,19 @@ pub fn revocable_connections(
     security: Security,
     revocations: Option<RevocationList>,
 ) -> ReceiverStream<Connection> {
+    port_connections(listener, security, revocations, Port::Grpc)
+}
+
+/// Like [`revocable_connections`], within the share of open files that `port` has.
+pub(crate) fn port_connections(
+    listener: ListenSocket,
+    security: Security,
+    revocations: Option<RevocationList>,
+    port: Port,
+) -> ReceiverStream<Connection> {
     let (ready, receiver) = mpsc::channel(READY_QUEUE_SIZE);
-    tokio::spawn(log_panic("listener", accept(listener, security, revocations, ready)));
+    let sockets = MAX_CONNECTIONS.min(port.sockets());
+    tokio::spawn(log_panic("listener", accept(listener, security, revocations, ready, sockets)));
     ReceiverStream::new(receiver)
 }
 
@@ -147,9 +159,10 @@ async fn accept(
     security: Security,
     revocations: Option<RevocationList>,
     ready: mpsc::Sender<Connection>,
+    sockets: usize,
 ) {
-    let handshakes = ConnectionLimit::new(MAX_HANDSHAKES);
-    let connection_limit = Arc::new(Semaphore::new(MAX_CONNECTIONS));
+    let handshakes = ConnectionLimit::new((sockets / 8).clamp(1, MAX_HANDSHAKES));
+    let connection_limit = Arc::new(Semaphore::new(sockets));
     loop {
         let accepted = tokio::select! {
             accepted = listener.accept() => accepted,
@@ -237,7 +250,7 @@ impl Connection {
     /// Fails if the client certificate is revoked. Otherwise, the task is woken once it is.
     fn check_revocation(&self, cx: &Context<'_>) -> io::Result<()> {
         if self.certificate.as_ref().is_some_and(|certificate| certificate.is_revoked(cx.waker())) {
-            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the client certificate was revoked"));
+            return Err(io::Error::new(io::ErrorKind::ConnectionAborted, "the client certificate is no longer valid"));
         }
         Ok(())
     }
@@ -308,6 +321,7 @@ impl AsyncWrite for Connection {
 pub struct HttpListener {
     connections: ReceiverStream<Connection>,
     address: SocketAddr,
+    pub(crate) port: Port,
 }
 
 impl HttpListener {
@@ -328,8 +342,18 @@ impl HttpListener {
         security: Security,
         revocations: Option<RevocationList>,
     ) -> io::Result<Self> {
+        Self::for_port(listener, security, revocations, Port::Rest)
+    }
+
+    /// Like [`Self::revocable`], within the share of open files that `port` has.
+    pub(crate) fn for_port(
+        listener: ListenSocket,
+        security: Security,
+        revocations: Option<RevocationList>,
+        port: Port,
+    ) -> io::Result<Self> {
         let address = listener.local_addr()?;
-        Ok(Self { connections: revocable_connections(listener, security, revocations), address })
+        Ok(Self { connections: port_connections(listener, security, revocations, port), address, port })
     }
 }
 

@@ -43,7 +43,7 @@ pub(super) async fn serve(
     // Most file descriptors are left to the rest of the process.
     let descriptors =
         getrlimit(Resource::RLIMIT_NOFILE).map_or(usize::MAX, |(soft, _)| usize::try_from(soft).unwrap_or(usize::MAX));
-    let limit = MAX_CONNECTIONS.min(descriptors / 3).max(1);
+    let limit = MAX_CONNECTIONS.min(descriptors / 8).max(1);
     let (mut tasks, clock) = (JoinSet::new(), Arc::new(AtomicU64::new(0)));
     let mut open: HashMap<Id, (AbortHandle, Activity)> = HashMap::new();
     while let Some(accepted) = cancel.run_until_cancelled(listener.accept()).await {

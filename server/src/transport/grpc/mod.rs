@@ -63,6 +63,11 @@ impl Limits {
     pub const CLIENTS: Self = Self { connections: 16_000, streams: 1_024, tasks: 2, frame: 16 * 1024 };
     /// Limits for the peer port. Frames are large because each one costs the sender a system call.
     pub const MEMBERS: Self = Self { streams: 65_536, tasks: usize::MAX, frame: 256 * 1024, ..Self::CLIENTS };
+
+    /// Lowers the connection limit to the share of open files that `port` has.
+    pub(crate) fn within(self, port: crate::runtime::open_files::Port) -> Self {
+        Self { connections: port.connections(self.connections), ..self }
+    }
 }
 
 /// A gRPC service that is always ready, like tonic's services. `poll_ready` is never called.
