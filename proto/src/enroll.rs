@@ -66,9 +66,27 @@ pub async fn enroll_node_with_key(
     key: String,
     certificate_request: String,
 ) -> Result<Credentials, EnrollError> {
+    enroll_node_again(server, token, name, (key, certificate_request), None).await
+}
+
+/// Like [`enroll_node_with_key`], for a node that may have `former` credentials. It does not get its name back from a host
+/// that has joined under it since the token was created.
+///
+/// # Errors
+/// See [`enroll_node`].
+pub async fn enroll_node_again(
+    server: &str,
+    token: &JoinToken,
+    name: &str,
+    (key, certificate_request): (String, String),
+    former: Option<&Credentials>,
+) -> Result<Credentials, EnrollError> {
+    let chain = former.and_then(|former| tls::parse_certificates(&former.certificate, "the certificate").ok());
+    let former_certificate = chain.and_then(|chain| Some(chain.first()?.to_vec())).unwrap_or_default();
     let request = EnrollRequest {
         token_id: token.id.clone(),
         token_secret: token.secret.clone(),
+        former_certificate,
         role: "agent".into(),
         name: name.into(),
         certificate_request,
@@ -98,6 +116,7 @@ pub async fn enroll_server(
         name: name.into(),
         certificate_request: request,
         peer_certificate_request: peer_request,
+        ..EnrollRequest::default()
     };
     let response = enroll(server, token, &request).await?;
     Ok([

@@ -1,9 +1,9 @@
 //! The `Bootstrap` gRPC service: exchanges a join token for a first certificate, and renews node certificates.
 
-use crate::api::access::{AccessService, is_expired, join_tokens, sign, truncate_for_log};
+use crate::api::access::{self, AccessService, is_expired, join_tokens, sign, truncate_for_log};
 use crate::api::guard::caller;
 use crate::api::idempotency::IdempotencyKey;
-use crate::api::status;
+use crate::api::{status, succession};
 use crate::machine::State;
 use crate::pki::authority::{self, Purpose, Subject};
 use crate::pki::identity::Identity;
@@ -21,11 +21,18 @@ impl AccessService {
     async fn issue_enrollment(&self, request: &EnrollRequest) -> Result<EnrollResponse, Status> {
         let lifetime = self.require_tls()?.lifetime();
         let state = self.read_state().await?;
-        let [key, previous_key] = enrollment_keys(&state, request, now_ms());
+        let successions = enrollment_keys(&state, request, now_ms());
+        // A spent token must not be replayed to outlast a revocation.
+        let revocation = Subject::Node(request.name.clone()).revocation_id(&state).unwrap_or_default();
+        let [key, previous_key] = successions.each_ref().map(|key| key.with(revocation));
         // A retry gets another certificate for the same private key, and does not use the token again.
-        let is_retry = key.is_executed(&state) || previous_key.is_executed(&state);
+        let own_id = succession::own_revocation_id(&state, &request.name, &successions);
+        let is_retry = own_id.is_some() || key.is_executed(&state) || previous_key.is_executed(&state);
         let token = if is_retry { None } else { Some(validate_join_token(&state, request)?) };
         validate_joiner_name(&state, request)?;
+        if let Some(token) = &token {
+            succession::check_not_replaced(&state, request, token)?;
+        }
         if request.role == "agent" && self.has_recent_heartbeat(&state, &request.name).await {
             return Err(Status::already_exists(format!(
                 "node {0:?} is live; stop its agent and wait for its lease to expire, or choose another \
@@ -50,6 +57,12 @@ impl AccessService {
         let by = format!("{}:{}", if request.role == "server" { "member" } else { "node" }, request.name);
         if let Some(StoredToken { id, secret_hash, .. }) = token {
             self.propose(&key, command::Kind::UseToken(UseToken { id, secret_hash, by })).await?;
+        }
+        if request.role == "agent" && own_id.is_none() {
+            self.revoke_predecessors(&state, &request.name, &successions[0]).await?;
+            // The certificate has to contain the new revocation's ID.
+            let (state, subject) = (self.read_state().await?, Subject::Node(request.name.clone()));
+            response.certificate = access::sign(&state, &client_cas, &subject, &request.certificate_request, lifetime)?;
         }
         Ok(response)
     }
@@ -106,11 +119,10 @@ impl bootstrap_server::Bootstrap for AccessService {
 
 /// Returns the keys of an enrollment in this period and the previous one. The request's CSR makes them unique.
 ///
-/// They change with a revocation or a CA rotation, so that a spent token cannot be replayed to outlast either.
+/// They change with a CA rotation, so that a spent token cannot be replayed to outlast that.
 fn enrollment_keys(state: &State, request: &EnrollRequest, now_ms: u64) -> [IdempotencyKey; 2] {
-    let revocation = Subject::Node(request.name.clone()).revocation_id(state).unwrap_or_default();
     let generations = Purpose::ALL.map(|purpose| authority::authorities(state, purpose).last().map(|ca| ca.generation));
-    let key = IdempotencyKey::from_message(request).with(format!("Enroll {revocation} {generations:?}"));
+    let key = IdempotencyKey::from_message(request).with(format!("Enroll {generations:?}"));
     let period = now_ms / RETRY_PERIOD_MS;
     [period, period.saturating_sub(1)].map(|period| key.with(period.to_be_bytes()))
 }

@@ -31,6 +31,7 @@ mod pool_status;
 mod revocations;
 mod role_bindings;
 pub mod status;
+mod succession;
 mod user_tokens;
 pub mod watch;
 pub mod workloads;

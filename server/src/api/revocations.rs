@@ -93,7 +93,8 @@ impl revocations_server::Revocations for AccessService {
         _: Request<ListRevocationsRequest>,
     ) -> Result<Response<ListRevocationsResponse>, Status> {
         let state = self.read_state().await?;
-        let statuses = revocations(&state).map(|revocation| RevocationStatus {
+        let listed = revocations(&state).filter(|revocation| revocation.made_by != super::succession::AUTHOR);
+        let statuses = listed.map(|revocation| RevocationStatus {
             subject: revocation.subject.clone(),
             revoked: rfc3339(revocation.made_at_ms),
             revoked_by: revocation.made_by.clone(),
