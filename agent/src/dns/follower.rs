@@ -12,7 +12,7 @@ use super::store::ZoneStore;
 use crate::sync::certificate::NodeCertificate;
 use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::error_chain::root_cause;
-use fairlead_proto::tls::SERVER_NAME;
+use fairlead_proto::tls::{SERVER_NAME, Traffic};
 use fairlead_proto::v1::node_dns_client::NodeDnsClient;
 use fairlead_proto::v1::{ZoneMessage, ZoneRequest};
 use fairlead_server_dns::zone::BadZone;
@@ -43,11 +43,12 @@ type StreamError = Box<dyn Error + Send + Sync>;
 pub(super) async fn connect(
     certificate: &NodeCertificate,
     server: &str,
+    traffic: &Traffic,
 ) -> Result<NodeDnsClient<Channel>, StreamError> {
     let authority = server.split_once("://").map_or(server, |(_, authority)| authority);
     // The scheme is `http` because the transport adds TLS itself.
     let endpoint = Endpoint::from_shared(format!("http://{authority}"))?.tcp_nodelay(true);
-    let transport = certificate.current_transport()?;
+    let transport = certificate.current_transport()?.counting(traffic);
     let channel = timeout(OPEN_TIMEOUT, transport.connect(endpoint, SERVER_NAME)).await??;
     Ok(NodeDnsClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
@@ -152,13 +153,14 @@ impl Follower {
                 Ok(faster) => server = faster,
                 Err(error) => return Failure { server, error },
             }
-            tracing::debug!(server, "moving the DNS zone stream to a faster server");
+            tracing::debug!(server, "moving the DNS zone stream");
         }
     }
 
-    /// Runs one stream until it fails, or returns a faster server.
+    /// Runs one stream until it fails, or returns the server of the next one, such as a faster server.
     async fn follow(&mut self, server: &str) -> Result<String, StreamError> {
-        let mut client = connect(&self.members.certificate, server).await?;
+        let (traffic, mut renewed) = (Traffic::default(), self.members.certificate.subscribe_renewed());
+        let mut client = connect(&self.members.certificate, server, &traffic).await?;
         // The call stays open, and the server keeps reading for it, as long as the requests have not ended.
         let left = CancellationToken::new();
         let requests = futures::StreamExt::take_until(self.requests(), left.clone().cancelled_owned());
@@ -180,6 +182,7 @@ impl Follower {
         });
         loop {
             let deadline = pending_since.unwrap_or_else(Instant::now) + BARRIER_TIMEOUT;
+            let has_progressed = traffic.progress();
             tokio::select! {
                 // A message that has arrived takes precedence over the timeout.
                 biased;
@@ -192,8 +195,14 @@ impl Follower {
                 }
                 Ok(()) = requested.changed(), if pending_since.is_none() => pending_since = Some(Instant::now()),
                 () = sleep_until(deadline), if pending_since.is_some() => {
-                    return Err("the server did not confirm a read in time".into());
+                    // On a slow link, a single message may take longer.
+                    if !has_progressed() {
+                        return Err("the server did not confirm a read in time".into());
+                    }
+                    pending_since = Some(Instant::now());
                 }
+                // The server closes a connection when its certificate expires.
+                Ok(()) = renewed.changed() => return Ok(server.to_owned()),
                 faster = &mut faster => return Ok(faster),
             }
         }

@@ -54,7 +54,7 @@ fn clearly_faster<'a>(times: &'a [(Duration, String)], current: &str) -> Option<
 /// Measures how long `server` takes to confirm a read, which is to echo the number of a barrier request. Returns `None`
 /// on any failure, which only leaves the server out of this comparison.
 async fn read_time(certificate: &NodeCertificate, zone: &FollowedZone, server: &str) -> Option<Duration> {
-    let mut client = connect(certificate, server).await.ok()?;
+    let mut client = connect(certificate, server, &fairlead_proto::tls::Traffic::default()).await.ok()?;
     let (requests, queue) = mpsc::channel(1);
     // Starting at the zone's position spares the server from sending all of it.
     requests.send(zone.first_request(NO_BARRIER)).await.ok()?;

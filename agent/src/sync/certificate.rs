@@ -15,18 +15,19 @@ use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::tls::{self, Credentials, TlsError, Transport, Validity};
 use fairlead_proto::token::JoinToken;
 use std::io;
+use std::ops::RangeInclusive;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-/// Interval between checks whether the certificate is due for renewal.
-const CHECK_INTERVAL: Duration = Duration::from_secs(60);
-/// Interval for the first [`INITIAL_CHECKS`] checks, so that very short lifetimes work in experiments.
-const INITIAL_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-const INITIAL_CHECKS: usize = 60;
+/// The shortest and the longest interval between checks whether the certificate is due for renewal.
+const CHECK_INTERVAL_S: RangeInclusive<u64> = 1..=60;
+/// Checks are at most this fraction of the certificate's remaining time apart.
+const CHECKS_PER_REMAINING_TIME: u64 = 10;
 /// Minimum interval between warnings that the join token does not work.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// A certificate that becomes valid within this many seconds is awaited rather than replaced. If this host's clock is
@@ -71,6 +72,7 @@ pub struct NodeCertificate {
     owner: Option<(u32, u32)>,
     /// The latest credentials, followed by the previous ones.
     stored: Mutex<Vec<Credentials>>,
+    renewed: watch::Sender<()>,
     /// Set after repeated connection failures, which the certificate may have caused.
     rejoin_requested: AtomicBool,
     /// Set when a server has rejected the certificate.
@@ -87,15 +89,7 @@ impl NodeCertificate {
     /// # Errors
     /// Fails if a file exists but cannot be read.
     pub fn open(config: &Config) -> io::Result<Self> {
-        let read = |name| read_optional(&config.state_dir.join(name));
-        let stored: Vec<Credentials> = match (read(CERTIFICATE_FILE)?, read(CA_FILE)?) {
-            (Some(latest), Some(ca)) => std::iter::once(latest)
-                .chain(read(PREVIOUS_FILE)?)
-                // Each file holds both a certificate and its key.
-                .map(|pem| Credentials { ca: ca.clone(), certificate: pem.clone(), key: pem })
-                .collect(),
-            _ => Vec::new(),
-        };
+        let stored = read_stored(&config.state_dir)?;
         if let Some(latest) = stored.first() {
             record_expiry_metric(latest);
         }
@@ -109,6 +103,7 @@ impl NodeCertificate {
             saving: tokio::sync::Mutex::default(),
             owner: None,
             stored: Mutex::new(stored),
+            renewed: watch::Sender::default(),
             rejoin_requested: AtomicBool::new(false),
             is_rejected: AtomicBool::new(false),
             last_warning: Mutex::new(None),
@@ -176,7 +171,7 @@ impl NodeCertificate {
             return Ok(Transport::plain());
         };
         let rejoin_requested = self.rejoin_requested.swap(false, Ordering::Relaxed);
-        let is_rejected = self.is_rejected.swap(false, Ordering::Relaxed);
+        let is_rejected = self.is_rejected.swap(false, Ordering::Relaxed) && !self.adopt_stored().await;
         let credentials = match (self.credentials(), token) {
             // If joining fails, the server decides about the existing certificate: this host's clock may be wrong.
             (Some(credentials), Some(token)) if is_rejected || !is_valid(&credentials, now_seconds()) => {
@@ -213,7 +208,8 @@ impl NodeCertificate {
         let new_key = tls::certificate_request(&[])?;
         // The new key is used only if no earlier attempt has left one.
         let (key, request) = pending_key().get_or_insert(new_key).clone();
-        let issued = enroll::enroll_node_with_key(server, token, &self.node, key, request).await?;
+        let issued =
+            enroll::enroll_node_again(server, token, &self.node, (key, request), self.credentials().as_ref()).await?;
         self.save(&issued).await?;
         *pending_key() = None;
         tracing::info!(server, node = self.node, "joined the cluster with the join token");
@@ -232,7 +228,10 @@ impl NodeCertificate {
                     Ok::<_, CertificateError>(self.save(&issued).await?)
                 };
                 match renew.await {
-                    Ok(()) => tracing::info!(server, "renewed the node certificate"),
+                    Ok(()) => {
+                        tracing::info!(server, "renewed the node certificate");
+                        self.renewed.send_replace(());
+                    }
                     // The sync stream reports why the certificate is unusable.
                     Err(error) if !is_valid(&credentials, now_seconds()) => {
                         tracing::debug!(%error, "failed to renew an invalid node certificate");
@@ -240,12 +239,40 @@ impl NodeCertificate {
                     Err(error) => tracing::warn!(%error, "failed to renew the node certificate; will retry"),
                 }
             }
-            let interval = if round < INITIAL_CHECKS { INITIAL_CHECK_INTERVAL } else { CHECK_INTERVAL };
             tokio::select! {
                 () = cancel.cancelled() => return,
-                () = tokio::time::sleep(interval) => {}
+                () = tokio::time::sleep(self.check_interval()) => {}
             }
         }
+    }
+
+    fn check_interval(&self) -> Duration {
+        let validity = self.credentials().and_then(|credentials| Validity::of(&credentials.certificate));
+        // A certificate starts earlier than it is issued, so only its remaining time tells how short it is.
+        let left_s = validity.and_then(|validity| u64::try_from(validity.not_after - now_seconds()).ok());
+        let (shortest, longest) = CHECK_INTERVAL_S.into_inner();
+        let without_certificate = if matches!(self.security, Security::Plain) { longest } else { shortest };
+        let seconds = left_s.map_or(without_certificate, |left_s| left_s / CHECKS_PER_REMAINING_TIME);
+        Duration::from_secs(seconds.clamp(shortest, longest))
+    }
+
+    /// Returns a receiver that is notified when the certificate has been renewed.
+    pub(crate) fn subscribe_renewed(&self) -> watch::Receiver<()> {
+        self.renewed.subscribe()
+    }
+
+    /// Adopts the files' certificate if that is a later one, as after `fairlead agent renew`. Returns whether it is.
+    async fn adopt_stored(&self) -> bool {
+        let dir = self.dir.clone();
+        let Some(Ok(stored)) = self.disk.run_async(move || read_stored(&dir)).await else { return false };
+        let starts =
+            |list: &[Credentials]| list.first().and_then(|it| Validity::of(&it.certificate)).map(|it| it.not_before);
+        let mut current = self.stored.locked();
+        let is_later = stored.first() != current.first() && starts(&stored) >= starts(&current);
+        if is_later {
+            *current = stored;
+        }
+        is_later
     }
 
     /// Returns the expiry time in seconds since the Unix epoch, or 0 if there is no certificate.
@@ -303,6 +330,15 @@ impl NodeCertificate {
     }
 }
 
+/// Reads the latest credentials and the previous ones. Blocks.
+fn read_stored(dir: &Path) -> io::Result<Vec<Credentials>> {
+    let read = |name| read_optional(&dir.join(name));
+    let (Some(latest), Some(ca)) = (read(CERTIFICATE_FILE)?, read(CA_FILE)?) else { return Ok(Vec::new()) };
+    // Each file holds both a certificate and its key.
+    let to_credentials = |pem: String| Credentials { ca: ca.clone(), certificate: pem.clone(), key: pem };
+    Ok(std::iter::once(latest).chain(read(PREVIOUS_FILE)?).map(to_credentials).collect())
+}
+
 /// Joins the certificate and its key, which share a file so that they always match.
 fn to_pem(credentials: &Credentials) -> String {
     format!("{}{}", credentials.certificate, credentials.key)
@@ -322,7 +358,7 @@ fn record_expiry_metric(credentials: &Credentials) {
 }
 
 /// Renews the stored certificate now, through the first server that accepts the request. This moves a node to a new CA
-/// before its regular renewal. A running agent uses the new certificate after a restart.
+/// before its regular renewal. A running agent uses the new certificate once a server rejects its old one.
 ///
 /// # Errors
 /// Returns [`CertificateError`] if there is no certificate, no server renews it, or it cannot be saved.

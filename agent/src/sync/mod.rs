@@ -1,14 +1,15 @@
 //! The sync stream to a server. It receives view updates and sends acknowledgements, heartbeats and reports.
 //!
 //! The agent can use any server. When a stream ends, it tries the next one after a short, jittered backoff
-//! (`rotation`), or at once if the server's host has died (`server_watch`). `stream` runs one stream, with its
-//! `updates` and `queries`. `sender` describes how updates are acknowledged.
+//! (`rotation`), or at once if the server's host has died (`server_watch`), and later returns `home`.
+//! `stream` runs one stream, with its `updates` and `queries`. `sender` describes how updates are acknowledged.
 //!
 //! Invariant: a revision is acknowledged only after the kernel is programmed and the revision has been written to the
 //! state directory (a write that fails is logged, and one that hangs is awaited for only a second). If an update does
 //! not apply, the view is discarded and requested in full, while the kernel keeps its rules.
 
 pub mod certificate;
+mod home;
 pub mod local_diagnosis;
 mod queries;
 mod rotation;
@@ -36,6 +37,7 @@ use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::tls::is_certificate_rejection;
 use fairlead_proto::v1::{FailoverSupport, Hello, HostReport, Welcome};
 use fairlead_proto::view::FoldError;
+use futures::future::BoxFuture;
 use rand::Rng as _;
 use rotation::{Outcome, Rotation, STABLE_AFTER};
 use server_watch::{Interruption, ServerWatch};
@@ -55,6 +57,9 @@ pub use crate::compat::sync::*;
 const MAX_PARTS: usize = 100_000;
 /// Time limit for the response to a [`Hello`]. The server may have to find its leader first.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// A stream that has lasted this long shows that the move to its server was right.
+const SETTLED_AFTER: Duration = Duration::from_secs(10);
 
 /// Why a stream ended.
 #[derive(Debug, thiserror::Error)]
@@ -121,6 +126,17 @@ pub(crate) struct Failover {
     pub silent_hosts: Option<SilentHosts>,
     /// Tests network paths on request. `None` in dry-run mode.
     pub paths: Option<Paths>,
+}
+
+/// The agent's own decisions to replace a working stream.
+#[derive(Default)]
+struct Moves {
+    /// Whether a stream has been lost, so that the agent may not be at its home.
+    is_displaced: bool,
+    /// The moves to another server since a stream last lasted for [`SETTLED_AFTER`].
+    count: u32,
+    /// The server of the next stream.
+    planned: Option<String>,
 }
 
 /// The task that maintains the sync stream.
@@ -256,6 +272,25 @@ impl SyncClient {
         merge_servers(&servers, &self.certificate.dns_members())
     }
 
+    /// Returns a future that names the server of the next stream, once the one to `server` should be replaced.
+    fn plan_next_stream(&self, server: &str, moves: &Moves) -> BoxFuture<'static, String> {
+        let home = home::Home {
+            node: self.greeting.hello.node_name.clone(),
+            members: self.cluster.servers.clone(),
+            shared: self.shared.clone(),
+            certificate: self.certificate.clone(),
+        };
+        let (server, is_displaced, failed_moves) = (server.to_owned(), moves.is_displaced, moves.count);
+        let mut renewed = self.certificate.subscribe_renewed();
+        Box::pin(async move {
+            tokio::select! {
+                // The server closes a connection when its certificate expires.
+                _ = renewed.changed() => server,
+                home = home.wait_until_ready(server.clone(), failed_moves), if is_displaced => home,
+            }
+        })
+    }
+
     /// Opens one stream after another. Returns only if there are no servers.
     async fn reconnect(&mut self) {
         // A random start spreads the agents over the servers.
@@ -263,15 +298,20 @@ impl SyncClient {
         let mut rotation = Rotation::new(first, Instant::now());
         let mut watch = ServerWatch::new(self.failover.silent_hosts.clone(), self.failover.support.clone());
         let mut last_reason = String::new();
+        let mut moves = Moves::default();
         self.certificate.set_servers(self.known_servers());
         loop {
             let servers = self.known_servers();
             watch.resolve(&servers).await;
+            if let Some(planned) = moves.planned.take() {
+                rotation.continue_at(&servers, &planned);
+            }
             let Some(server) = rotation.next(&servers, |server| watch.is_silent(server), Instant::now()) else {
                 return;
             };
             let started = Instant::now();
-            let end = self.run_stream(server, &mut watch).await;
+            let next_server = self.plan_next_stream(server, &moves);
+            let end = self.run_stream(server, &mut watch, next_server).await;
 
             watch.set_current(None);
             // The channel is shared only after a server has accepted the stream.
@@ -284,6 +324,17 @@ impl SyncClient {
             if self.failover.link.has_left() {
                 // The agent is shutting down, and another stream would make the node ready again.
                 return std::future::pending().await;
+            }
+
+            if let Ok(Interruption::Planned(next)) = end {
+                tracing::info!(from = server, to = next, "reconnecting to spread the load or to use a new certificate");
+                moves.count = moves.count.saturating_add(u32::from(next != *server));
+                moves.planned = Some(next);
+                continue;
+            }
+            moves.is_displaced |= was_accepted;
+            if started.elapsed() > SETTLED_AFTER {
+                moves.count = 0;
             }
 
             metrics::counter!("fairlead_agent_stream_ends_total").increment(1);

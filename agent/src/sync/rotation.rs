@@ -61,6 +61,11 @@ impl Rotation {
         servers.get(index)
     }
 
+    /// Makes `server` the next one.
+    pub(super) fn continue_at(&mut self, servers: &[String], server: &str) {
+        self.index = servers.iter().position(|known| known == server).unwrap_or(self.index);
+    }
+
     /// Records that a stream which a server had accepted has ended.
     pub(super) fn on_disconnect(&mut self, now: Instant) {
         self.avoid_until = now + AVOID_PERIOD;

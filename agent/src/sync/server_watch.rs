@@ -28,12 +28,14 @@ const PING_CHECK_WINDOW: Duration = Duration::from_millis(600);
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
 /// A reason not to wait for a timeout.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Interruption {
     #[error("the server's host stopped responding")]
     ServerSilent,
     #[error("the network changed while connecting")]
     NetworkRestored,
+    #[error("the next stream is to go to {0}")]
+    Planned(String),
 }
 
 /// The result of resolving a server's name.

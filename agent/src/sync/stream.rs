@@ -15,6 +15,7 @@ use fairlead_proto::v1::{
     FailoverSupport, Heartbeat, Hello, HostConditionState, HostReport, NodeDelta, PodStatusReport, ServerMessage,
     Welcome, server_message,
 };
+use futures::future::BoxFuture;
 use std::net::SocketAddr;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -66,11 +67,12 @@ impl Stream<'_> {
 
 impl SyncClient {
     /// Connects to `server` and runs one stream until it ends. Returns `Ok` if the agent abandoned it because of what
-    /// `watch` noticed.
+    /// `watch` noticed, or because `next_server` has completed.
     pub(super) async fn run_stream(
         &mut self,
         server: &str,
         watch: &mut ServerWatch,
+        next_server: BoxFuture<'static, String>,
     ) -> Result<Interruption, StreamEnd> {
         self.watch_server(server, watch);
         let transport = self.certificate.transport(server).await?;
@@ -91,13 +93,11 @@ impl SyncClient {
         let mut sender = StreamSender::new(outbound);
         sender.send(Kind::Hello(hello)).await?;
         let mut client = NodeSyncClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
+        let opening = tokio::time::timeout(HELLO_TIMEOUT, client.sync(ReceiverStream::new(messages)));
         let inbound = tokio::select! {
-                   response = tokio::time::timeout(HELLO_TIMEOUT, client.sync(ReceiverStream::new(messages))) => {
-                       let Ok(response) = response else { return Err(StreamEnd::Mute) };
-        response?.into_inner()
-                   }
-                   () = watch.server_silent() => return Ok(Interruption::ServerSilent),
-               };
+            response = opening => response.map_err(|_| StreamEnd::Mute)??.into_inner(),
+            () = watch.server_silent() => return Ok(Interruption::ServerSilent),
+        };
 
         // This server may not have received what was sent on earlier streams, so every report is due again.
         self.pod_reports.resend_all();
@@ -108,7 +108,7 @@ impl SyncClient {
 
         let queries = Queries::new(self.dataplane.clone(), &self.failover);
         let stream = Stream { server, watch, inbound, sender, queries, parts: Vec::new(), confirmed: None, link: None };
-        self.serve(stream).await
+        self.serve(stream, next_server).await
     }
 
     /// Makes `watch` interrupt the stream if `server` falls silent, provided that there is another server. Leaving the
@@ -120,7 +120,11 @@ impl SyncClient {
     }
 
     /// Exchanges messages on an open stream until it ends. Returns as [`Self::run_stream`] does.
-    async fn serve(&mut self, mut stream: Stream<'_>) -> Result<Interruption, StreamEnd> {
+    async fn serve(
+        &mut self,
+        mut stream: Stream<'_>,
+        mut next_server: BoxFuture<'static, String>,
+    ) -> Result<Interruption, StreamEnd> {
         // Whether this node announces any LoadBalancer address, which sets the rate of its heartbeats.
         let mut owns_addresses = self.failover.link.owns_addresses();
         let mut heartbeat = self.heartbeats(*owns_addresses.borrow_and_update());
@@ -183,6 +187,8 @@ impl SyncClient {
                     }
                     stream.sender.send(message).await?;
                 }
+                // An update that has arrived in part would have to be sent again.
+                next = &mut next_server, if !is_leaving && stream.parts.is_empty() => return Ok(Interruption::Planned(next)),
                 // The server's host has stopped responding. The connection would take seconds longer to fail.
                 () = stream.watch.server_silent() => return Ok(Interruption::ServerSilent),
             }
