@@ -26,6 +26,8 @@ const MAX_UNREAD_BYTES: usize = 256 << 20;
 const MAX_UNREAD_BYTES_PER_IDENTITY: usize = 128 << 20;
 /// Time a client has to read a large response, like kube-apiserver's `--request-timeout`.
 const RESPONSE_READ_TIMEOUT: Duration = Duration::from_secs(60);
+/// A larger response gets the time that it takes at 1 Mbit/s, which is this many times the rate of replication.
+const SOLE_READER_FACTOR: u32 = 4;
 /// Responses up to this many bytes do not count towards the byte limits and have no read timeout.
 const SMALL_RESPONSE_BYTES: usize = 64 * 1024;
 /// Maximum bytes handed to the connection at once. They stay in memory until they are sent.
@@ -213,10 +215,12 @@ impl<B: Body<Data = Bytes> + Unpin + Send + 'static> PermitBody<B> {
         if permit.unread_bytes == 0 {
             return Self::Small(body, permit);
         }
+        let timeout =
+            RESPONSE_READ_TIMEOUT.max(crate::raft::rate::transfer_allowance(permit.unread_bytes) / SOLE_READER_FACTOR);
         let state = Arc::new(Mutex::new(LargeBodyState::Waits(body, Bytes::new(), permit)));
         let weak_state = Arc::downgrade(&state);
         tokio::spawn(async move {
-            tokio::time::sleep(RESPONSE_READ_TIMEOUT).await;
+            tokio::time::sleep(timeout).await;
             if let Some(state) = weak_state.upgrade() {
                 expire_if_unread(&state);
             }

@@ -4,14 +4,16 @@
 //! would report a broken connection instead of its error.
 
 use crate::kube::failure::{Failure, too_many_requests};
+use crate::raft::rate::transfer_allowance;
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Response, Version, header};
 use http_body::Body as _;
 use http_body_util::BodyExt as _;
 use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
 
-/// Time limit for receiving a request body, and again for discarding its remainder.
+/// Time limit for receiving a request body, which grows with the bytes received, and again for discarding its remainder.
 const BODY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of bytes to discard. After that, the stream or the HTTP/1 connection is closed.
 const MAX_DRAIN_BYTES: usize = 1024 * 1024 * 1024;
@@ -32,9 +34,7 @@ impl RequestBody {
         accept: impl FnMut(usize) -> bool,
     ) -> Result<Vec<u8>, Failure> {
         let Some(body) = &mut self.0 else { return Ok(Vec::new()) };
-        let result = tokio::time::timeout(BODY_TIMEOUT, read_limited(body, max_bytes, accept))
-            .await
-            .unwrap_or_else(|_| Err(Failure::new(408, "Timeout", "timed out after 30s waiting for the request body")));
+        let result = read_limited(body, max_bytes, accept).await;
         if !result.as_ref().is_err_and(|failure| matches!(failure.code, 413 | 429)) {
             self.0 = None;
         }
@@ -77,7 +77,10 @@ async fn read_limited(
         return Err(too_large());
     }
     let mut buffer = Vec::new();
-    while let Some(frame) = body.frame().await {
+    let timed_out = |_| Failure::new(408, "Timeout", "timed out waiting for the request body");
+    let started = Instant::now();
+    let deadline = |received| started + BODY_TIMEOUT + transfer_allowance(received);
+    while let Some(frame) = timeout_at(deadline(buffer.len()), body.frame()).await.map_err(timed_out)? {
         let frame = frame.map_err(|error| Failure::bad_request(format!("failed to read the request body: {error}")))?;
         let chunk = frame.into_data().unwrap_or_default();
         if buffer.len() + chunk.len() > max_bytes {

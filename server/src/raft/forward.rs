@@ -7,15 +7,14 @@
 //! own write, unless [`LOCAL_APPLY_TIMEOUT`] expires first.
 
 use crate::pki::Identity;
-use crate::raft::peers::{Peers, was_never_sent};
-use crate::raft::propose::PROPOSAL_TIMEOUT;
+use crate::raft::connections::Connection;
+use crate::raft::peers::{Peers, peer_client, was_never_sent};
+use crate::raft::propose::{PROPOSAL_TIMEOUT, forwarding_allowance};
 use crate::raft::service::PeerService;
 use crate::raft::{Consensus, ProposeError};
 use crate::storage::Published;
 use crate::storage::raft_types::EncodedEntry;
-use fairlead_proto::internal::v1::{
-    Decision, ForwardRequest, ForwardResponse, Outcome, PeerHeader, Proposal, peer_client::PeerClient,
-};
+use fairlead_proto::internal::v1::{Decision, ForwardRequest, ForwardResponse, Outcome, PeerHeader, Proposal};
 use fairlead_proto::lock::MutexExt as _;
 use futures::{FutureExt as _, Stream, StreamExt as _};
 use prost::Message as _;
@@ -24,7 +23,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
-use tonic::transport::Channel;
+use tokio_util::sync::CancellationToken;
 use tonic::{Status, Streaming};
 
 /// Maximum number of proposals waiting to be sent.
@@ -55,7 +54,15 @@ struct QueuedProposal {
 pub(crate) struct Forwarder {
     peers: Arc<Peers>,
     published: watch::Receiver<Published>,
-    stream: Mutex<Option<(u64, mpsc::Sender<QueuedProposal>)>>,
+    stream: Mutex<Option<OpenStream>>,
+}
+
+/// Dropping this ends the stream, once its proposals have their outcomes.
+struct OpenStream {
+    leader: u64,
+    queue: mpsc::Sender<QueuedProposal>,
+    /// That of its connection.
+    retired: CancellationToken,
 }
 
 impl Forwarder {
@@ -77,19 +84,20 @@ impl Forwarder {
     /// Returns the proposal queue of the stream to `leader`, opening the stream if necessary.
     fn queue_for(&self, leader: u64) -> Result<mpsc::Sender<QueuedProposal>, ProposeError> {
         let mut stream = self.stream.locked();
-        if let Some((stream_leader, queue)) = &*stream
-            && *stream_leader == leader
-            && !queue.is_closed()
+        if let Some(open) = &*stream
+            && open.leader == leader
+            && !open.queue.is_closed()
+            && !open.retired.is_cancelled()
         {
-            return Ok(queue.clone());
+            return Ok(open.queue.clone());
         }
         let unknown_leader =
             || ProposeError::NotProposed(format!("the address of leader {leader} is not known to this member yet"));
-        let client = self.peers.client(leader).ok_or_else(unknown_leader)?;
+        let connection = self.peers.data_connection(leader).ok_or_else(unknown_leader)?;
         let (queue, queue_rx) = mpsc::channel(QUEUE_CAPACITY);
         let body = RequestBody { queue: queue_rx, in_flight: Arc::default(), header: self.peers.header(leader) };
-        tokio::spawn(run_stream(client, body, self.published.clone()));
-        *stream = Some((leader, queue.clone()));
+        *stream = Some(OpenStream { leader, queue: queue.clone(), retired: connection.retired.clone() });
+        tokio::spawn(run_stream(connection, body, self.published.clone()));
         Ok(queue)
     }
 }
@@ -102,6 +110,7 @@ struct InFlight(Mutex<InFlightState>);
 struct InFlightState {
     closed: bool,
     last_id: u64,
+    /// Each with the time by which the leader must have responded.
     replies: BTreeMap<u64, (Instant, Reply)>,
 }
 
@@ -117,8 +126,7 @@ impl InFlight {
 
     /// Returns whether the oldest proposal has waited longer than the leader can take to respond.
     fn is_stalled(&self) -> bool {
-        let oldest = self.0.locked().replies.first_key_value().map(|(_, (sent_at, _))| *sent_at);
-        oldest.is_some_and(|sent_at| sent_at.elapsed() > PROPOSAL_TIMEOUT + LOCAL_APPLY_TIMEOUT)
+        self.0.locked().replies.first_key_value().is_some_and(|(_, (deadline, _))| *deadline < Instant::now())
     }
 }
 
@@ -162,12 +170,13 @@ impl RequestBody {
         if state.closed {
             return None; // Dropping the batch reports it to its callers as not proposed.
         }
-        let now = Instant::now();
+        let bytes = batch.iter().map(|proposal| proposal.entry.encoded().len()).sum();
+        let deadline = Instant::now() + PROPOSAL_TIMEOUT + LOCAL_APPLY_TIMEOUT + forwarding_allowance(bytes);
         let uncancelled = batch.into_iter().filter(|proposal| !proposal.reply.is_closed());
         let proposals = uncancelled.map(|proposal| {
             state.last_id += 1;
             let id = state.last_id;
-            state.replies.insert(id, (now, proposal.reply));
+            state.replies.insert(id, (deadline, proposal.reply));
             Proposal { id, entry: proposal.entry.encoded().clone() }
         });
         Some(proposals.collect())
@@ -175,13 +184,25 @@ impl RequestBody {
 }
 
 /// Drives one forwarding stream until it ends, then fails the proposals still in flight.
-async fn run_stream(mut client: PeerClient<Channel>, body: RequestBody, published: watch::Receiver<Published>) {
+async fn run_stream(connection: Connection, body: RequestBody, published: watch::Receiver<Published>) {
     let in_flight = body.in_flight.clone();
-    match client.forward(futures::stream::unfold(body, RequestBody::next)).await {
+    let mut client = peer_client(connection.channel.clone());
+    let opened = tokio::select! {
+        opened = client.forward(futures::stream::unfold(body, RequestBody::next)) => opened,
+        () = connection.traffic.stalled(PROPOSAL_TIMEOUT) => {
+            connection.retired.cancel();
+            Err(Status::deadline_exceeded("the request timed out"))
+        }
+    };
+    match opened {
         Ok(responses) => {
             let mut reader =
                 ResponseReader { in_flight: in_flight.clone(), published, awaiting_apply: BTreeMap::new() };
             let reason = reader.receive(responses.into_inner()).await;
+            if in_flight.is_stalled() {
+                // A middlebox may have dropped the connection silently.
+                connection.retired.cancel();
+            }
             in_flight.close(|| ProposeError::Unknown(format!("the leader did not respond: {reason}")));
         }
         Err(status) if was_never_sent(&status) => {
@@ -349,9 +370,28 @@ fn validate_proposals(proposals: Vec<Proposal>, rejection: Option<&Status>) -> (
     (decisions, (ids, entries))
 }
 
-/// Proposes a batch in stream order and spawns a task that sends the decisions.
-async fn propose_batch(consensus: &Consensus, (ids, entries): EntryBatch, response_tx: &ResponseSender) {
-    let results = consensus.propose_batch_locally(entries).await;
+/// Proposes an entry that is large or has to wait, without holding up those behind it.
+async fn propose_alone(consensus: Consensus, id: u64, entry: EncodedEntry, response_tx: ResponseSender) {
+    let result = consensus.propose_locally(entry, Instant::now() + PROPOSAL_TIMEOUT).await;
+    let _ = response_tx.send(Ok(ForwardResponse { decisions: vec![encode_decision(id, result)] })).await;
+}
+
+/// Proposes a batch and spawns tasks that send the decisions.
+async fn propose_batch(consensus: &Consensus, (all_ids, all_entries): EntryBatch, response_tx: &ResponseSender) {
+    let (mut ids, mut entries, mut tickets) = (Vec::new(), Vec::new(), Vec::new());
+    for (id, entry) in all_ids.into_iter().zip(all_entries) {
+        let Some(ticket) = consensus.admit_at_once(&entry) else {
+            tokio::spawn(propose_alone(consensus.clone(), id, entry, response_tx.clone()));
+            continue;
+        };
+        ids.push(id);
+        entries.push(entry);
+        tickets.push(ticket);
+    }
+    if entries.is_empty() {
+        return;
+    }
+    let results = consensus.propose_batch_locally(entries, tickets).await;
     // Zipping keeps each ID with its result, even when a poll below finds no result ready.
     let mut decisions =
         Box::pin(futures::stream::iter(ids).zip(results).map(|(id, result)| encode_decision(id, result)).fuse());

@@ -1,5 +1,5 @@
-//! Acts on broken [links](super::links): raises the `peer-link` alarm on the member that cannot dial, and moves
-//! leadership away from a member that voters cannot dial.
+//! Acts on broken [links](super::links): raises the `peer-link` alarm on the member that cannot dial or replicate, and
+//! moves leadership away from a member that voters cannot dial.
 
 use crate::raft::Consensus;
 use crate::raft::links::{BrokenChecks, Link, Links};
@@ -8,6 +8,14 @@ use tokio::time::sleep;
 
 /// Number of checks per [link timeout](super::Timing::link_timeout).
 const CHECKS_PER_TIMEOUT: u32 = 20;
+
+/// The leader's oldest entry that is not committed.
+#[derive(Default)]
+struct WaitingEntry {
+    index: u64,
+    /// The number of checks in a row at which that was so.
+    checks: u32,
+}
 
 impl Consensus {
     /// Returns what this member tells the members that ping it.
@@ -30,11 +38,13 @@ impl Consensus {
     /// Watches the links, forever.
     pub(super) async fn watch_links(&self) {
         let mut checks = BrokenChecks::default();
+        let mut waiting = WaitingEntry::default();
         loop {
             sleep(self.timing().link_timeout() / CHECKS_PER_TIMEOUT).await;
             let links = self.links();
             let broken = checks.lasting(links.broken(), CHECKS_PER_TIMEOUT);
-            self.alarms().set("peer-link", self.describe_outbound(&broken));
+            let stalled = self.describe_stalled_writes(&mut waiting);
+            self.alarms().set("peer-link", self.describe_outbound(&broken).or(stalled));
             if broken.iter().any(|(_, to)| *to == self.inner.id)
                 && self.is_leader_with_quorum(self.timing().election_timeout())
                 && let Some(successor) = links.better_leader(&self.status().voters)
@@ -49,6 +59,36 @@ impl Consensus {
                 }
             }
         }
+    }
+
+    /// Names the links that have held up all writes for a link timeout, although heartbeats pass.
+    fn describe_stalled_writes(&self, waiting: &mut WaitingEntry) -> Option<String> {
+        use openraft::async_runtime::WatchReceiver as _;
+        let index = self.inner.published.borrow().index + 1;
+        let has_entry = self.inner.raft.metrics().borrow_watched().last_log_index >= Some(index);
+        let is_waiting =
+            has_entry && index == waiting.index && self.is_leader_with_quorum(self.timing().link_timeout());
+        *waiting = WaitingEntry { index, checks: if is_waiting { waiting.checks.saturating_add(1) } else { 0 } };
+        if waiting.checks < CHECKS_PER_TIMEOUT {
+            return None;
+        }
+        let matched = self.inner.raft.metrics().borrow_watched().replication.clone()?;
+        let voters = self.status().voters;
+        let lacks_entry =
+            |id: &u64| *id != self.inner.id && matched.get(id).copied().flatten().is_none_or(|it| it.index < index);
+        let behind: Vec<u64> = voters.iter().copied().filter(lacks_entry).collect();
+        // Otherwise the entry is committed, and this member is slow to apply it.
+        let lacks_quorum = behind.len() * 2 >= voters.len();
+        let members = self.inner.peers.members();
+        let names: Vec<&str> = behind.iter().filter_map(|id| Some(members.get(id)?.name.as_str())).collect();
+        lacks_quorum.then(|| {
+            format!(
+                "no write succeeds, because the link from {} to {} carries heartbeats but has not delivered the next \
+                 write; check its bandwidth and its MTU",
+                self.inner.name,
+                names.join(" and ")
+            )
+        })
     }
 
     /// Names the links from this member among `broken`, if there are any.

@@ -5,7 +5,10 @@
 //! this module and `storage`, which defines the Raft type parameters, depend on openraft.
 
 mod addresses;
+mod append_stream;
+mod backlog;
 mod config;
+mod connections;
 mod core_state;
 mod disk_stall;
 mod drained;
@@ -23,6 +26,7 @@ mod network;
 pub(crate) mod peers;
 mod propose;
 pub mod proposer;
+pub(crate) mod rate;
 mod read;
 mod read_stream;
 mod readiness;
@@ -97,6 +101,7 @@ struct Inner {
     read_queue: ReadQueue,
     /// Limits the number of proposals in flight.
     proposal_permits: Semaphore,
+    backlog: backlog::Backlog,
     forwarder: Forwarder,
     failure: watch::Sender<Option<String>>,
     cancel: CancellationToken,

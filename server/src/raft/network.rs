@@ -1,6 +1,8 @@
 //! openraft's network layer, implemented over the `Peer` gRPC service. [`codec`] defines the encodings.
 
-use crate::raft::peers::Peers;
+use crate::raft::append_stream::{AppendResponses, Outstanding};
+use crate::raft::connections::Connection;
+use crate::raft::peers::{Peers, peer_client};
 use crate::storage::raft_types::{LogId, MemberAddress, TypeConfig, Vote};
 use crate::storage::{SnapshotFile, codec, replication_read};
 use fairlead_proto::internal::v1::peer_health_client::PeerHealthClient;
@@ -15,12 +17,13 @@ use openraft::raft::{
     TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
+use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use std::future::Future;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 /// Delay before reconnecting to an unreachable member.
@@ -29,7 +32,7 @@ const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// has stopped, writes wait for the only other follower.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(5), Duration::from_millis(200));
 /// Size of one snapshot chunk in bytes.
-const SNAPSHOT_CHUNK_BYTES: usize = 1024 * 1024;
+const SNAPSHOT_CHUNK_BYTES: usize = 256 * 1024;
 
 /// Creates a [`PeerConnection`] for each member that openraft contacts.
 #[derive(Clone)]
@@ -57,10 +60,10 @@ pub(crate) struct PeerConnection {
     lacks_heartbeat_rpc: bool,
 }
 
-type RpcError = RPCError<TypeConfig>;
-type AppendResult = Result<StreamAppendResult<TypeConfig>, RpcError>;
+pub(super) type RpcError = RPCError<TypeConfig>;
+pub(super) type AppendResult = Result<StreamAppendResult<TypeConfig>, RpcError>;
 
-fn status_to_rpc_error(status: &tonic::Status) -> RpcError {
+pub(super) fn status_to_rpc_error(status: &tonic::Status) -> RpcError {
     match status.code() {
         tonic::Code::Unavailable | tonic::Code::FailedPrecondition => {
             RPCError::Unreachable(Unreachable::from_string(status.message()))
@@ -69,7 +72,7 @@ fn status_to_rpc_error(status: &tonic::Status) -> RpcError {
     }
 }
 
-fn network_error(reason: &str) -> RpcError {
+pub(super) fn network_error(reason: &str) -> RpcError {
     RPCError::Network(NetworkError::from_string(reason))
 }
 
@@ -90,21 +93,28 @@ impl PeerConnection {
         self.peers.header(self.target)
     }
 
-    /// Runs an RPC until its deadline, or until its connection is given up.
-    async fn call<T>(&self, call: impl Future<Output = Result<T, tonic::Status>>) -> Result<T, RpcError> {
-        tokio::select! {
-            biased;
-            response = self.call_within(self.peers.timing().rpc_timeout(), call) => response,
-            () = self.peers.reconnected(self.target) => Err(network_error("the connection is unresponsive")),
-        }
+    fn data_connection(&self) -> Result<Connection, RpcError> {
+        self.peers.data_connection(self.target).ok_or_else(unknown_member)
     }
 
-    async fn call_within<T>(
+    /// Runs an RPC on the control connection until its deadline, or until that connection is given up.
+    async fn call<T>(&self, call: impl Future<Output = Result<T, tonic::Status>>) -> Result<T, RpcError> {
+        let connection = self.peers.control_connection(self.target).ok_or_else(unknown_member)?;
+        self.call_until(&connection, tokio::time::sleep(self.peers.timing().rpc_timeout()), call).await
+    }
+
+    async fn call_until<T>(
         &self,
-        timeout: Duration,
+        connection: &Connection,
+        timeout: impl Future<Output = ()>,
         call: impl Future<Output = Result<T, tonic::Status>>,
     ) -> Result<T, RpcError> {
-        let response = tokio::time::timeout(timeout, call).await.map_err(|_| network_error("request timed out"))?;
+        let response = tokio::select! {
+            biased;
+            response = call => response,
+            () = timeout => return Err(network_error("request timed out")),
+            () = connection.retired.cancelled() => return Err(network_error("the connection was given up")),
+        };
         response.map_err(|status| {
             self.peers.detect_removal(&status);
             status_to_rpc_error(&status)
@@ -138,7 +148,8 @@ impl PeerConnection {
         }
         // After a failure the member may have been upgraded.
         self.lacks_heartbeat_rpc = false;
-        let mut responses = self.open_append_stream(futures::stream::iter([rpc])).await?;
+        let control = self.peers.control_connection(self.target).ok_or_else(unknown_member)?;
+        let mut responses = self.open_append_stream(control, futures::stream::iter([rpc])).await?;
         let response = responses.next().await.ok_or_else(|| network_error("the heartbeat got no response"))??;
         // A stream that is dropped before its end looks like a crash to the member.
         responses.next().await;
@@ -149,24 +160,30 @@ impl PeerConnection {
     /// Pipelines the requests: they are sent without waiting for responses, which arrive in order.
     async fn open_append_stream(
         &self,
+        connection: Connection,
         input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
     ) -> Result<BoxStream<'static, AppendResult>, RpcError> {
-        let (header, mut client) = (self.header(), self.client()?);
-        let sent = Arc::new(AtomicU64::new(0));
-        let sent_counter = sent.clone();
+        let (header, outstanding) = (self.header(), Outstanding::default());
+        let (sent, measured) = (outstanding.clone(), outstanding.clone());
         // When openraft abandons this stream, it opens another that reads from the same source. The HTTP/2 layer may
         // hold the old stream for a while, so stop it from consuming or waiting on that source.
         let cancel = CancellationToken::new();
         let request_guard = cancel.clone().drop_guard();
         let requests = input.map(move |rpc| {
-            sent_counter.fetch_add(1, Ordering::Relaxed);
-            encode_append_request(&rpc, header.clone())
+            let request = encode_append_request(&rpc, header.clone());
+            sent.add(request.encoded_len());
+            request
         });
-        let requests = replication_read::cancellable(requests, cancel.clone());
-        let stream = self.call(client.append(requests)).await?.into_inner();
+        let requests = replication_read::for_stream(requests, cancel.clone(), move || measured.batch_bytes());
         let stall_timeout = self.peers.timing().rpc_timeout();
+        let mut client = peer_client(connection.channel.clone());
+        let stalled = async {
+            connection.traffic.stalled(stall_timeout).await;
+            connection.retired.cancel();
+        };
+        let stream = self.call_until(&connection, stalled, client.append(requests)).await?.into_inner();
         let responses =
-            AppendResponses { stream, sent, received: 0, stall_timeout, cancel, _request_guard: request_guard };
+            AppendResponses { stream, connection, outstanding, stall_timeout, cancel, _request_guard: request_guard };
         Ok(Box::pin(futures::stream::unfold(Some(responses), |responses| async { responses?.next().await })))
     }
 
@@ -199,7 +216,7 @@ fn encode_append_request(rpc: &AppendEntriesRequest<TypeConfig>, header: PeerHea
     }
 }
 
-fn decode_append_response(response: &wire::AppendResponse) -> AppendResult {
+pub(super) fn decode_append_response(response: &wire::AppendResponse) -> AppendResult {
     use wire::append_response::Result as Wire;
     let conflict: Option<LogId> = response.conflict_log_id.as_ref().map(codec::decode_log_id);
     match (&response.result, conflict) {
@@ -208,44 +225,6 @@ fn decode_append_response(response: &wire::AppendResponse) -> AppendResult {
         (Some(Wire::HigherVote(vote)), _) => Ok(Err(StreamAppendError::HigherVote(codec::decode_vote(vote)))),
         (Some(Wire::Conflict(_)), Some(id)) => Ok(Err(StreamAppendError::Conflict(id))),
         _ => Err(network_error("the append response contains no result")),
-    }
-}
-
-/// The responses of a replication stream. Yields an error and ends if outstanding requests go unanswered.
-struct AppendResponses {
-    stream: tonic::Streaming<wire::AppendResponse>,
-    sent: Arc<AtomicU64>,
-    received: u64,
-    /// How long requests may go unanswered before the stream is closed and reopened.
-    stall_timeout: Duration,
-    /// Cancelled if the log no longer has the next entry to send.
-    cancel: CancellationToken,
-    /// Ends the request stream when dropped.
-    _request_guard: DropGuard,
-}
-
-impl AppendResponses {
-    async fn next(mut self) -> Option<(AppendResult, Option<Self>)> {
-        loop {
-            let sent_before = self.sent.load(Ordering::Relaxed);
-            let response = tokio::time::timeout(self.stall_timeout, self.stream.message()).await;
-            // After a clean end, openraft would ask for the same entries again.
-            if self.cancel.is_cancelled() {
-                return Some((Err(network_error("the entries to replicate are no longer in the log")), None));
-            }
-            match response {
-                Ok(Ok(Some(response))) => {
-                    self.received += 1;
-                    return Some((decode_append_response(&response), Some(self)));
-                }
-                Ok(Ok(None)) => return None,
-                Ok(Err(status)) => return Some((Err(status_to_rpc_error(&status)), None)),
-                Err(_) if sent_before > self.received => {
-                    return Some((Err(network_error("the replication stream timed out")), None));
-                }
-                Err(_) => {} // No request was outstanding, so the stream is just idle.
-            }
-        }
     }
 }
 
@@ -312,7 +291,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
                 let rpc = input.next().await.ok_or_else(|| network_error("there is no heartbeat to send"))?;
                 self.send_heartbeat(rpc).await.map(|response| futures::stream::iter([Ok(response)]).boxed())
             } else {
-                self.open_append_stream(input).await
+                self.open_append_stream(self.data_connection()?, input).await
             };
             if responses.is_err() {
                 // openraft backs off only inside the request stream. Without this delay, a member that is down would be
@@ -355,11 +334,14 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         };
         let sender =
             SnapshotSender { first: Some(first), snapshot: snapshot.snapshot, offset: 0, hasher: Some(Sha256::new()) };
-        let mut client = self.client()?;
+        let connection = self.data_connection()?;
+        let mut client = peer_client(connection.channel.clone());
         let chunks = futures::stream::unfold(sender, SnapshotSender::next);
+        // No bytes pass while the member installs the snapshot.
+        let stalled = connection.traffic.stalled(option.soft_ttl());
         let response = tokio::select! {
             closed = cancel => return Err(StreamingError::Closed(closed)),
-            response = self.call_within(option.soft_ttl(), client.install_snapshot(chunks)) => response?.into_inner(),
+            response = self.call_until(&connection, stalled, client.install_snapshot(chunks)) => response?.into_inner(),
         };
         let vote = response.vote.as_ref().map(codec::decode_vote);
         let vote = vote.ok_or_else(|| NetworkError::from_string("the snapshot response contains no vote"));

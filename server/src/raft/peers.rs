@@ -3,12 +3,11 @@
 //! Invariant: a request from another cluster, or addressed to another member, is rejected.
 
 use crate::pki::Identity;
-use crate::pki::authority::peer_name;
 use crate::raft::Timing;
+use crate::raft::connections::{Connection, Slot};
 use crate::raft::links::Links;
 use crate::runtime::latency::Latency;
 use crate::storage::raft_types::MemberAddress;
-use crate::transport::grpc::{CONNECTION_WINDOW, STREAM_WINDOW};
 use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::internal::v1::peer_health_client::PeerHealthClient;
 use fairlead_proto::internal::v1::{PeerHeader, PingRequest, PingResponse, peer_client::PeerClient};
@@ -22,11 +21,11 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, RwLock, RwLockReadGuard, RwLockWriteGuard};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
-use tonic::transport::{Channel, Endpoint};
+use tonic::transport::Channel;
 
-/// HTTP/2 keepalive interval and minimum timeout. A middlebox may drop a connection silently, which would otherwise
-/// stall forwarded reads and writes.
-const KEEPALIVE: Duration = Duration::from_secs(2);
+/// After this many pings in a row without a response, the data connection is given up too. A single one may be lost on
+/// a link that a transfer fills.
+const MAX_MISSED_PINGS: u32 = 2;
 /// Interval between pings to each member.
 const PING_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a leader counts as active after its last message, in milliseconds. Several election timeouts long.
@@ -57,7 +56,7 @@ fn old_member_reports_removal(message: &str) -> bool {
     message == REMOVED_MESSAGE
 }
 
-/// The cluster's members, including this one, with a lazily opened connection to each.
+/// The cluster's members, including this one, with lazily opened connections to each.
 ///
 /// The set comes from `--initial-cluster` or the join response at first, and then follows Raft's membership.
 pub(crate) struct Peers {
@@ -79,10 +78,8 @@ pub(crate) struct Peers {
 
 struct Peer {
     address: MemberAddress,
-    endpoint: Endpoint,
-    channel: Mutex<Channel>,
-    /// Notified when `channel` is replaced.
-    reconnected: watch::Sender<()>,
+    control: Slot,
+    data: Slot,
     pings: Mutex<Pings>,
     round_trip: Latency,
 }
@@ -95,6 +92,8 @@ struct Pings {
     /// Set if the last ping was answered, so that the next one does not have to connect first.
     response: Option<PingResponse>,
     received_at: Option<Instant>,
+    /// The number of pings in a row that have timed out.
+    missed: u32,
 }
 
 impl Peers {
@@ -140,17 +139,9 @@ impl Peers {
     }
 
     fn new_peer(&self, address: MemberAddress) -> Result<Peer, tonic::transport::Error> {
-        let endpoint = Endpoint::from_shared(format!("http://{}", address.peer_address))?
-            .connect_timeout(self.timing.election_timeout())
-            .tcp_nodelay(true)
-            .http2_keep_alive_interval(KEEPALIVE)
-            .keep_alive_timeout(KEEPALIVE.max(self.timing.rpc_timeout()))
-            .keep_alive_while_idle(true)
-            .initial_stream_window_size(STREAM_WINDOW)
-            .initial_connection_window_size(CONNECTION_WINDOW);
-        let channel = Mutex::new(self.transport.connect_lazy(&endpoint, peer_name(&address.name)));
-        let reconnected = watch::Sender::new(());
-        Ok(Peer { address, channel, endpoint, reconnected, pings: Mutex::default(), round_trip: Latency::new() })
+        let control = Slot::for_control(&self.transport, &address, self.timing)?;
+        let data = Slot::for_data(&self.transport, &address, self.timing)?;
+        Ok(Peer { address, control, data, pings: Mutex::default(), round_trip: Latency::new() })
     }
 
     fn read(&self) -> RwLockReadGuard<'_, BTreeMap<u64, Arc<Peer>>> {
@@ -191,13 +182,21 @@ impl Peers {
         self.removed.subscribe()
     }
 
+    pub(super) fn control_connection(&self, id: u64) -> Option<Connection> {
+        Some(self.get(id)?.control.get())
+    }
+
+    pub(super) fn data_connection(&self, id: u64) -> Option<Connection> {
+        Some(self.get(id)?.data.get())
+    }
+
+    /// Returns the channel for small requests to member `id`.
     pub(crate) fn channel(&self, id: u64) -> Option<Channel> {
-        Some(self.get(id)?.channel.locked().clone())
+        Some(self.control_connection(id)?.channel)
     }
 
     pub(crate) fn client(&self, id: u64) -> Option<PeerClient<Channel>> {
-        let client = PeerClient::new(self.channel(id)?);
-        Some(client.max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES))
+        self.channel(id).map(peer_client)
     }
 
     pub(crate) fn timing(&self) -> Timing {
@@ -209,31 +208,33 @@ impl Peers {
         self.read().values().map(|peer| peer.round_trip.median()).max().unwrap_or_default()
     }
 
-    /// Returns a future that completes when the current connection to member `id` is given up.
-    pub(super) fn reconnected(&self, id: u64) -> impl Future<Output = ()> + use<> {
-        let reconnected = self.get(id).map(|peer| peer.reconnected.subscribe());
-        async move {
-            match reconnected {
-                Some(mut reconnected) => drop(reconnected.changed().await),
-                None => std::future::pending().await,
-            }
-        }
-    }
-
     /// Pings the other members forever. This also keeps the connections between followers open, so that an election
     /// does not wait for TCP and TLS handshakes.
     pub(super) async fn ping_periodically(&self) {
         let mut interval = tokio::time::interval(PING_INTERVAL);
         interval.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
         let (mut pings, mut in_flight) = (FuturesUnordered::new(), BTreeSet::new());
+        let mut is_renewed = self.transport.renewal();
         loop {
             tokio::select! {
                 _ = interval.tick() => {
+                    // The others close a connection when its certificate expires.
+                    if is_renewed() {
+                        is_renewed = self.transport.renewal();
+                        self.retire_connections();
+                    }
                     let idle = self.other_ids().into_iter().filter(|id| in_flight.insert(*id));
                     pings.extend(idle.map(|id| async move { (id, self.ping(id).await) }));
                 }
                 Some((id, _)) = pings.next() => drop(in_flight.remove(&id)),
             }
+        }
+    }
+
+    fn retire_connections(&self) {
+        for peer in self.read().values() {
+            peer.control.retire();
+            peer.data.retire();
         }
     }
 
@@ -254,14 +255,24 @@ impl Peers {
         if was_connected && report.is_some() {
             peer.round_trip.record(sent_at.elapsed());
         }
-        let mut pings = peer.pings.locked();
-        (pings.was_sent, pings.response) = (true, report);
-        drop(pings);
-        if response.is_err() {
-            let channel = self.transport.connect_lazy(&peer.endpoint, peer_name(&peer.address.name));
-            *peer.channel.locked() = channel;
-            peer.reconnected.send_replace(());
+        let has_returned = !was_connected && report.is_some();
+        let missed = {
+            let mut pings = peer.pings.locked();
+            (pings.was_sent, pings.response) = (true, report);
+            pings.missed = if response.is_err() { pings.missed.saturating_add(1) } else { 0 };
+            pings.missed
+        };
+        if missed > 0 {
+            peer.control.retire();
             tracing::debug!(peer = peer.address.name, "peer is unresponsive; reconnecting");
+        }
+        if missed >= MAX_MISSED_PINGS {
+            peer.data.retire();
+        }
+        if has_returned {
+            // This opens the data connection, so that a new leader's first entry does not wait for handshakes.
+            let mut client = PeerHealthClient::new(peer.data.get().channel);
+            let _ = tokio::time::timeout(PING_INTERVAL, client.ping(PingRequest::default())).await;
         }
         Some(())
     }
@@ -355,6 +366,11 @@ impl Peers {
             _ => reject("the sender's certificate belongs to another member"),
         }
     }
+}
+
+/// Returns a client that allows for the largest messages.
+pub(super) fn peer_client(channel: Channel) -> PeerClient<Channel> {
+    PeerClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
 /// Returns whether a request was definitely never sent because no connection could be established.

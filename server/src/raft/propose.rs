@@ -6,6 +6,9 @@
 //! `LogEntryDiscarded`, which is an unknown outcome.
 
 use crate::raft::Consensus;
+use crate::raft::backlog::{SMALL_WRITE_BYTES, Ticket};
+use crate::raft::rate::transfer_allowance;
+use crate::runtime::detached::Detached;
 use crate::storage::raft_types::{EncodedEntry, TypeConfig};
 use fairlead_proto::internal::v1::{Entry, Outcome};
 use fairlead_proto::mutant::{self, Mutant};
@@ -19,9 +22,10 @@ use tracing::Instrument as _;
 
 /// Maximum number of proposals in flight on this member. Further proposals are rejected.
 pub(crate) const MAX_PROPOSALS: usize = 4_096;
-/// Total time allowed to find a leader, commit the entry and apply it on this member.
+/// Total time allowed to find a leader, commit the entry and apply it on this member. A large entry gets more.
 pub(crate) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
-const NO_QUORUM: &str = "no quorum confirmed the write within 5 s";
+const NO_QUORUM: &str = "no quorum confirmed the write in time";
+const BUSY: &str = "too many requests: earlier writes are still being sent to the other servers";
 const LEASE_EXPIRED: &str = "no quorum has acknowledged the leader recently";
 /// Initial and maximum delay between retries. The delay doubles each time, and a leader change cuts it short.
 ///
@@ -78,15 +82,10 @@ impl Consensus {
             let Some(leader) = leader.ok().and_then(Result::ok).and_then(|leader| *leader) else {
                 return Err(ProposeError::NotProposed(last_rejection));
             };
-            let result = timeout_at(deadline, self.propose_at(leader, entry.clone())).await;
-            match result {
-                Ok(Err(ProposeError::NotProposed(reason))) => last_rejection = reason,
-                Ok(Err(ProposeError::Unknown(reason))) if mutant::is_on(Mutant::RetryAsNew) => last_rejection = reason,
-                Ok(result) => return result,
-                Err(_) => {
-                    let reason = "the write was not confirmed within 5 s";
-                    return Err(ProposeError::Unknown(reason.into()));
-                }
+            match self.propose_at(leader, entry.clone(), deadline).await {
+                Err(ProposeError::NotProposed(reason)) => last_rejection = reason,
+                Err(ProposeError::Unknown(reason)) if mutant::is_on(Mutant::RetryAsNew) => last_rejection = reason,
+                result => return result,
             }
             let _ = timeout(backoff, leadership.changed()).await;
             backoff = max_backoff.min(2 * backoff);
@@ -96,12 +95,51 @@ impl Consensus {
         }
     }
 
-    async fn propose_at(&self, leader: u64, entry: EncodedEntry) -> Result<Outcome, ProposeError> {
+    async fn propose_at(&self, leader: u64, entry: EncodedEntry, deadline: Instant) -> Result<Outcome, ProposeError> {
         if leader == self.inner.id {
-            self.propose_locally(entry).await
-        } else {
-            self.inner.forwarder.propose(leader, entry).await
+            return self.propose_locally(entry, deadline).await.map(|(outcome, _)| outcome);
         }
+        let bytes = entry.encoded().len();
+        // Large writes wait here, because the leader could refuse them only after they have crossed the link.
+        let ticket = if bytes > SMALL_WRITE_BYTES { Some(self.admit(&entry, deadline).await?) } else { None };
+        if let Some((outcome, _)) = self.earlier_outcome(&entry) {
+            return Ok(outcome);
+        }
+        let replaced = async {
+            let _ = self.subscribe_leadership().wait_for(|new| new.is_some_and(|new| new != leader)).await;
+            // A leader that has handed over still responds. One that has died must not hold up later writes.
+            tokio::time::sleep(self.timing().rpc_timeout()).await;
+        };
+        let unknown = |reason: &str| Err(ProposeError::Unknown(reason.into()));
+        let outcome = tokio::select! {
+            biased;
+            outcome = self.inner.forwarder.propose(leader, entry) => outcome?,
+            () = replaced => return unknown("the leader was replaced before it confirmed the write"),
+            () = tokio::time::sleep_until(deadline + forwarding_allowance(bytes)) => return unknown(NO_QUORUM),
+        };
+        if let Some(ticket) = ticket {
+            ticket.committed();
+        }
+        Ok(outcome)
+    }
+
+    async fn admit(&self, entry: &EncodedEntry, deadline: Instant) -> Result<Ticket, ProposeError> {
+        let (backlog, bytes, request) = (&self.inner.backlog, entry.encoded().len(), entry.request());
+        if let Some(ticket) = backlog.try_admit(bytes, request.as_ref()) {
+            return Ok(ticket);
+        }
+        let admitted = timeout_at(deadline, backlog.admit(bytes, request.as_ref())).await;
+        admitted.map_err(|_| match backlog.is_unfinished(request.as_ref()) {
+            true => ProposeError::Unknown("an earlier attempt of this write is still being replicated".into()),
+            false => ProposeError::NotProposed(BUSY.into()),
+        })
+    }
+
+    /// Returns the outcome of an earlier attempt of the entry's request, and an index by which that was applied.
+    fn earlier_outcome(&self, entry: &EncodedEntry) -> Option<(Outcome, u64)> {
+        let (client, sequence) = entry.request().filter(|_| !mutant::is_on(Mutant::NoDedupe))?;
+        let published = self.inner.published.borrow().clone();
+        Some((published.snapshot.state.repeated_outcome(&client, sequence)?, published.index))
     }
 
     fn check_disk(&self) -> Result<(), ProposeError> {
@@ -116,26 +154,42 @@ impl Consensus {
     }
 
     /// Proposes to the local Raft node without forwarding. On success, this member has applied the entry.
-    async fn propose_locally(&self, entry: EncodedEntry) -> Result<Outcome, ProposeError> {
+    pub(super) async fn propose_locally(&self, entry: EncodedEntry, deadline: Instant) -> CommitResult {
         if !entry.has_known_command() {
             return Err(ProposeError::NotProposed("the entry has no command".into()));
         }
         self.check_quorum()?;
-        let span = commit_span(&entry);
-        let write = self.inner.raft.client_write(entry).instrument(span);
-        match timeout(PROPOSAL_TIMEOUT, write).await {
-            Ok(Ok(response)) => Ok(response.data),
-            Ok(Err(RaftError::APIError(error))) => Err(to_propose_error(&error)),
-            Ok(Err(RaftError::Fatal(error))) => Err(ProposeError::Unknown(error.to_string())),
-            Err(_) => Err(ProposeError::Unknown(NO_QUORUM.into())),
+        let ticket = self.admit(&entry, deadline).await?;
+        if let Some(earlier) = self.earlier_outcome(&entry) {
+            return Ok(earlier);
         }
+        let deadline = deadline + transfer_allowance(entry.encoded().len());
+        let (raft, span) = (self.inner.raft.clone(), commit_span(&entry));
+        // The entry stays in the log if its client leaves, so the ticket must stay too.
+        let write = Detached::new(async move {
+            let response = raft.client_write(entry).await.map_err(|error| match error {
+                RaftError::APIError(error) => to_propose_error(&error),
+                RaftError::Fatal(error) => ProposeError::Unknown(error.to_string()),
+            })?;
+            ticket.committed();
+            Ok((response.data, response.log_id.index))
+        });
+        timeout_at(deadline, write).instrument(span).await.map_err(|_| ProposeError::Unknown(NO_QUORUM.into()))?
+    }
+
+    /// Returns a ticket for a forwarded entry that need not wait, and is no retry of one that was applied.
+    pub(super) fn admit_at_once(&self, entry: &EncodedEntry) -> Option<Ticket> {
+        let bytes = Some(entry.encoded().len()).filter(|bytes| *bytes <= SMALL_WRITE_BYTES)?;
+        let ticket = self.inner.backlog.try_admit(bytes, entry.request().as_ref())?;
+        self.earlier_outcome(entry).is_none().then_some(ticket)
     }
 
     /// Proposes forwarded entries to the local Raft node in order, and yields one result for each. The caller must have
     /// checked that every command is known.
-    pub(crate) async fn propose_batch_locally(
+    pub(super) async fn propose_batch_locally(
         &self,
         entries: Vec<EncodedEntry>,
+        tickets: Vec<Ticket>,
     ) -> impl Stream<Item = CommitResult> + use<> {
         let deadline = Instant::now() + PROPOSAL_TIMEOUT;
         let spans: Vec<_> = entries.iter().map(commit_span).collect();
@@ -146,15 +200,32 @@ impl Consensus {
             }
             Err(error) => Err(error),
         };
-        let results = results.map(|results| {
-            results.map(|written| match written {
-                Ok(Ok(response)) => Ok((response.response, response.log_id.index)),
-                Ok(Err(error)) => Err(to_propose_error(&error)),
-                Err(fatal) => Err(ProposeError::Unknown(fatal.to_string())),
-            })
+        let results = results.map(|mut results| {
+            let (sender, receiver) = futures::channel::mpsc::unbounded();
+            // This outlasts the deadline, so that each ticket lasts for as long as its entry is in the log.
+            tokio::spawn(async move {
+                for ticket in tickets {
+                    let Some(written) = results.next().await else { return };
+                    let result = match written {
+                        Ok(Ok(response)) => Ok((response.response, response.log_id.index)),
+                        Ok(Err(error)) => Err(to_propose_error(&error)),
+                        Err(fatal) => Err(ProposeError::Unknown(fatal.to_string())),
+                    };
+                    if result.is_ok() {
+                        ticket.committed();
+                    }
+                    let _ = sender.unbounded_send(result);
+                }
+            });
+            receiver
         });
         ordered_results(spans, results, deadline)
     }
+}
+
+/// Returns the additional time for an entry that crosses one link to the leader, and another from there.
+pub(super) fn forwarding_allowance(bytes: usize) -> Duration {
+    2 * transfer_allowance(bytes)
 }
 
 /// Yields one result per span, in order.

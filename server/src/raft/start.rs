@@ -302,6 +302,7 @@ impl Consensus {
             leader,
             read_queue,
             proposal_permits: Semaphore::new(MAX_PROPOSALS),
+            backlog: super::backlog::Backlog::default(),
             forwarder,
             failure,
             cancel,

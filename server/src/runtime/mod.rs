@@ -2,6 +2,7 @@
 
 pub mod alarms;
 pub(crate) mod blocking;
+pub(crate) mod detached;
 pub(crate) mod latency;
 pub mod metrics;
 pub(crate) mod open_files;

@@ -211,7 +211,7 @@ impl RaftLogReader<TypeConfig> for LogStore {
     /// Reads a bounded batch for replication. Unless the range is empty, the result begins with the entry `start`. See
     /// `replication_read` for what happens if the log no longer has it.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        let entries = self.read(start, end, MAX_READ_BYTES).await?;
+        let entries = self.read(start, end, replication_read::batch_bytes().unwrap_or(MAX_READ_BYTES)).await?;
         if start < end && entries.first().is_none_or(|first| first.log_id.index != start) {
             return Err(replication_read::abandon(start).await);
         }

@@ -64,6 +64,13 @@ impl EncodedEntry {
         self.entry.locked().as_ref().map(|entry| entry.traceparent.clone()).unwrap_or_default()
     }
 
+    /// Returns the client and the sequence number of the entry's request, unless it has none or was already taken.
+    pub(crate) fn request(&self) -> Option<(String, u64)> {
+        let entry = self.entry.locked();
+        let id = entry.as_ref()?.request_id.as_ref().filter(|id| !id.client.is_empty())?;
+        Some((id.client.clone(), id.sequence))
+    }
+
     /// Returns the entry as its proposer encoded it.
     #[must_use]
     pub fn encoded(&self) -> &Bytes {

@@ -1,4 +1,4 @@
-//! Ends a replication stream whose next entry is no longer in the log.
+//! Ties a read of the log to its replication stream: sizes the batch, and ends a stream whose next entry is gone.
 //!
 //! A stream can outlive its range: openraft purges or truncates the log without stopping the streams that it has given
 //! up on. No result of the read would do then. An empty one is forbidden and repeats forever, later entries would leave
@@ -10,21 +10,36 @@ use std::io;
 use tokio_util::sync::CancellationToken;
 
 tokio::task_local! {
-    /// Cancels the replication stream that is being polled.
-    static STREAM: CancellationToken;
+    /// The replication stream that is being polled.
+    static STREAM: Polled;
+}
+
+struct Polled {
+    cancel: CancellationToken,
+    batch_bytes: usize,
 }
 
 /// Returns `requests`, which read the log, as a stream that ends when `cancel` is cancelled. A read of a missing entry
 /// cancels it.
-pub(crate) fn cancellable<S: Stream>(requests: S, cancel: CancellationToken) -> impl Stream<Item = S::Item> {
+pub(crate) fn for_stream<S: Stream>(
+    requests: S,
+    cancel: CancellationToken,
+    batch_bytes: impl Fn() -> usize,
+) -> impl Stream<Item = S::Item> {
     let (mut requests, cancelled) = (Box::pin(requests), cancel.clone().cancelled_owned());
-    futures::stream::poll_fn(move |cx| STREAM.sync_scope(cancel.clone(), || requests.poll_next_unpin(cx)))
+    let polled = move || Polled { cancel: cancel.clone(), batch_bytes: batch_bytes() };
+    futures::stream::poll_fn(move |cx| STREAM.sync_scope(polled(), || requests.poll_next_unpin(cx)))
         .take_until(cancelled)
+}
+
+/// Returns the size of a batch for the stream that is being polled, if any.
+pub(super) fn batch_bytes() -> Option<usize> {
+    STREAM.try_with(|stream| stream.batch_bytes).ok()
 }
 
 /// Cancels the stream that asked for the missing entry `index`, and never returns. Any other caller gets an error.
 pub(super) async fn abandon(index: u64) -> io::Error {
-    if STREAM.try_with(CancellationToken::cancel).is_ok() {
+    if STREAM.try_with(|stream| stream.cancel.cancel()).is_ok() {
         tracing::info!(index, "the next entry to replicate is no longer in the log; restarting the stream");
         std::future::pending::<()>().await;
     }

@@ -19,6 +19,14 @@ impl State {
         Some(SessionWrite { sequence, outcome: Some((**outcome).clone()) })
     }
 
+    /// Returns what applying a request again would respond, if it has been executed and its outcome is still cached.
+    #[must_use]
+    pub fn repeated_outcome(&self, client: &str, sequence: u64) -> Option<Outcome> {
+        let outcome = (**self.cached_outcome(client, sequence)?).clone();
+        let object = outcome.key.as_ref().and_then(|key| self.get(&fairlead_proto::model::Key::from_wire(key)));
+        Some(crate::Applied { outcome, object, ..crate::Applied::default() }.full_outcome())
+    }
+
     pub(crate) fn session_header(&self, client: &str) -> Option<SessionHeader> {
         self.sessions.get(client).copied()
     }

@@ -178,7 +178,7 @@ async fn replication_read_of_a_missing_entry_ends_its_stream() {
     for (start, end) in [(5, 20), (5, 8), (30, 31)] {
         let cancel = tokio_util::sync::CancellationToken::new();
         let read = futures::stream::once(log.limited_get_log_entries(start, end));
-        let results: Vec<_> = replication_read::cancellable(read, cancel.clone()).try_collect().await.unwrap();
+        let results: Vec<_> = replication_read::for_stream(read, cancel.clone(), || 1).try_collect().await.unwrap();
         assert!(results.is_empty() && cancel.is_cancelled(), "{start}..{end}");
         assert!(log.limited_get_log_entries(start, end).await.is_err(), "{start}..{end}");
     }

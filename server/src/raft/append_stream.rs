@@ -1,0 +1,105 @@
+//! The leader's side of a replication stream: measures the link, and gives the stream up only if it makes no progress.
+
+use crate::raft::connections::Connection;
+use crate::raft::network::{AppendResult, decode_append_response, network_error, status_to_rpc_error};
+use crate::raft::rate::{MIN_SAMPLE_BYTES, Rate};
+use fairlead_proto::internal::v1::AppendResponse;
+use fairlead_proto::lock::MutexExt as _;
+use std::collections::VecDeque;
+use std::ops::RangeInclusive;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio::time::Instant;
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+/// A batch should take this long to send. None of its entries is acknowledged before all have arrived.
+const BATCH_TIME: Duration = Duration::from_millis(250);
+const BATCH_BYTES: RangeInclusive<usize> = 32 * 1024..=2 * 1024 * 1024;
+/// A large transfer may pause for this many stall timeouts in a row. It fills the link, so TCP has to recover from losses.
+const MAX_TRANSFER_PAUSES: u32 = 3;
+
+/// The requests of one stream that await a response. Clones share them.
+#[derive(Clone, Default)]
+pub(super) struct Outstanding(Arc<Mutex<Requests>>);
+
+#[derive(Default)]
+struct Requests {
+    /// The size of each request and when it was sent, oldest first.
+    sent: VecDeque<(usize, Instant)>,
+    last_response_at: Option<Instant>,
+    rate: Rate,
+}
+
+impl Outstanding {
+    pub(super) fn add(&self, bytes: usize) {
+        self.0.locked().sent.push_back((bytes, Instant::now()));
+    }
+
+    /// Returns the size at which the next batch ends.
+    pub(super) fn batch_bytes(&self) -> usize {
+        self.0.locked().rate.bytes_in(BATCH_TIME, &BATCH_BYTES, Instant::now())
+    }
+
+    fn oldest_bytes(&self) -> Option<usize> {
+        self.0.locked().sent.front().map(|(bytes, _)| *bytes)
+    }
+
+    fn complete_oldest(&self) {
+        let (mut requests, now) = (self.0.locked(), Instant::now());
+        let Some((bytes, sent_at)) = requests.sent.pop_front() else { return };
+        // Until the previous response, the link was busy with other requests.
+        let began_at = requests.last_response_at.replace(now).map_or(sent_at, |previous| previous.max(sent_at));
+        requests.rate.record(bytes, now - began_at, now);
+    }
+}
+
+/// The responses of a replication stream. Yields an error and ends if outstanding requests go unanswered.
+pub(super) struct AppendResponses {
+    pub(super) stream: tonic::Streaming<AppendResponse>,
+    pub(super) connection: Connection,
+    pub(super) outstanding: Outstanding,
+    /// How long a small request may go unanswered before the stream is closed and reopened.
+    pub(super) stall_timeout: Duration,
+    /// Cancelled if the log no longer has the next entry to send.
+    pub(super) cancel: CancellationToken,
+    /// Ends the request stream when dropped.
+    pub(super) _request_guard: DropGuard,
+}
+
+impl AppendResponses {
+    pub(super) async fn next(mut self) -> Option<(AppendResult, Option<Self>)> {
+        let fail = |reason| Some((Err(network_error(reason)), None));
+        let mut pauses = 0;
+        loop {
+            let awaited_bytes = self.outstanding.oldest_bytes();
+            let has_progressed = self.connection.traffic.progress();
+            let response = tokio::select! {
+                biased;
+                response = tokio::time::timeout(self.stall_timeout, self.stream.message()) => response,
+                () = self.connection.retired.cancelled() => return fail("the connection was given up"),
+            };
+            // After a clean end, openraft would ask for the same entries again.
+            if self.cancel.is_cancelled() {
+                return fail("the entries to replicate are no longer in the log");
+            }
+            let awaited_bytes = match (response, awaited_bytes) {
+                (Ok(Ok(Some(response))), _) => {
+                    self.outstanding.complete_oldest();
+                    return Some((decode_append_response(&response), Some(self)));
+                }
+                (Ok(Ok(None)), _) => return None,
+                (Ok(Err(status)), _) => return Some((Err(status_to_rpc_error(&status)), None)),
+                // The stream is just idle.
+                (Err(_), None) => continue,
+                (Err(_), Some(bytes)) => bytes,
+            };
+            pauses = if has_progressed() { 0 } else { pauses + 1 };
+            let max_pauses = if awaited_bytes < MIN_SAMPLE_BYTES { 1 } else { MAX_TRANSFER_PAUSES };
+            if pauses >= max_pauses {
+                // A middlebox may have dropped the connection silently.
+                self.connection.retired.cancel();
+                return fail("the replication stream timed out");
+            }
+        }
+    }
+}

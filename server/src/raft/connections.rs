@@ -1,0 +1,90 @@
+//! The two connections to another member. Entries, snapshots and forwarded writes have one of their own, so that
+//! heartbeats, votes and reads never queue behind them.
+
+use crate::pki::authority::peer_name;
+use crate::raft::Timing;
+use crate::storage::raft_types::MemberAddress;
+use crate::transport::grpc::{CONNECTION_WINDOW, STREAM_WINDOW};
+use fairlead_proto::lock::MutexExt as _;
+use fairlead_proto::tls::{Traffic, Transport};
+use std::sync::Mutex;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+use tonic::transport::{Channel, Endpoint};
+
+/// HTTP/2 keepalive interval and minimum timeout of the control connection. A middlebox may drop a connection silently,
+/// which would otherwise stall forwarded reads.
+const CONTROL_KEEPALIVE: Duration = Duration::from_secs(2);
+/// The same for the data connection, whose pings may wait behind a large frame on a slow link.
+const DATA_KEEPALIVE: Duration = Duration::from_secs(20);
+
+/// One connection. It opens on first use.
+#[derive(Clone)]
+pub(super) struct Connection {
+    pub(super) channel: Channel,
+    pub(super) traffic: Traffic,
+    /// Cancelled when this connection should no longer be used. Its next user gets a new one.
+    pub(super) retired: CancellationToken,
+}
+
+/// Holds the current connection for one purpose.
+pub(super) struct Slot {
+    transport: Transport,
+    endpoint: Endpoint,
+    name: String,
+    current: Mutex<Connection>,
+}
+
+impl Slot {
+    pub(super) fn for_control(
+        transport: &Transport,
+        member: &MemberAddress,
+        timing: Timing,
+    ) -> Result<Self, tonic::transport::Error> {
+        Self::new(transport, member, timing, CONTROL_KEEPALIVE)
+    }
+
+    pub(super) fn for_data(
+        transport: &Transport,
+        member: &MemberAddress,
+        timing: Timing,
+    ) -> Result<Self, tonic::transport::Error> {
+        Self::new(transport, member, timing, DATA_KEEPALIVE)
+    }
+
+    fn new(
+        transport: &Transport,
+        member: &MemberAddress,
+        timing: Timing,
+        keepalive: Duration,
+    ) -> Result<Self, tonic::transport::Error> {
+        let endpoint = Endpoint::from_shared(format!("http://{}", member.peer_address))?
+            .connect_timeout(timing.election_timeout())
+            .http2_keep_alive_interval(keepalive)
+            .keep_alive_timeout(keepalive.max(timing.rpc_timeout()))
+            .keep_alive_while_idle(true)
+            .initial_stream_window_size(STREAM_WINDOW)
+            .initial_connection_window_size(CONNECTION_WINDOW);
+        let name = peer_name(&member.name);
+        let current = Mutex::new(connect(transport, &endpoint, &name));
+        Ok(Self { transport: transport.clone(), endpoint, name, current })
+    }
+
+    pub(super) fn get(&self) -> Connection {
+        let mut current = self.current.locked();
+        if current.retired.is_cancelled() {
+            *current = connect(&self.transport, &self.endpoint, &self.name);
+        }
+        current.clone()
+    }
+
+    pub(super) fn retire(&self) {
+        self.current.locked().retired.cancel();
+    }
+}
+
+fn connect(transport: &Transport, endpoint: &Endpoint, name: &str) -> Connection {
+    let traffic = Traffic::default();
+    let channel = transport.counting(&traffic).connect_lazy(endpoint, name.to_owned());
+    Connection { channel, traffic, retired: CancellationToken::new() }
+}
