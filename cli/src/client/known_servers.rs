@@ -4,6 +4,7 @@
 
 use crate::client::member_cache::{MemberCache, Membership};
 use fairlead_proto::lock::MutexExt as _;
+use fairlead_proto::tls::Traffic;
 use std::sync::{Arc, Mutex};
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
@@ -14,12 +15,14 @@ pub(super) struct Server {
     /// Set for a member that is not configured. Its address may lead elsewhere by now, or from this host.
     pub required_cluster_id: Option<String>,
     pub channel: tokio::sync::Mutex<Option<Channel>>,
+    pub traffic: Traffic,
 }
 
 impl Server {
     fn new(address: &str, required_cluster_id: Option<&String>) -> Arc<Self> {
         let required_cluster_id = required_cluster_id.cloned();
-        Arc::new(Self { address: address.to_owned(), required_cluster_id, channel: tokio::sync::Mutex::new(None) })
+        let (channel, traffic) = (tokio::sync::Mutex::new(None), Traffic::default());
+        Arc::new(Self { address: address.to_owned(), required_cluster_id, channel, traffic })
     }
 
     /// Drops a broken connection, so that the next attempt can distinguish a failure to connect from a lost response.

@@ -25,8 +25,10 @@ use tonic::service::interceptor::InterceptedService;
 use tonic::transport::{Channel, Endpoint};
 use tonic::{Code, Request, Response, Status};
 
-/// Timeout for one attempt when there are other servers to try.
+/// How long an attempt may make no progress when there are other servers to try.
 pub(super) const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(10);
+/// A transfer that has made no progress for this long is not going on.
+const TRANSFER_PAUSE: Duration = Duration::from_secs(3);
 /// How long to retry while no server accepts a connection. A mistyped address should fail well before the request
 /// timeout.
 const UNREACHABLE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -116,7 +118,14 @@ impl ServerPool {
             }
             let hedge_delay =
                 if matches!(kind, RequestKind::Read) && self.known.count() > 1 { HEDGE_DELAY } else { NO_TIMEOUT };
-            let Ok(Some((index, attempt))) = timeout(hedge_delay, in_flight.next()).await else {
+            // While a large response arrives, a second copy would only take half of the link.
+            let traffic = self.known.get(index).map(|server| server.traffic.clone()).unwrap_or_default();
+            let finished = tokio::select! {
+                biased;
+                finished = in_flight.next() => finished,
+                () = traffic.stalled(hedge_delay) => None,
+            };
+            let Some((index, attempt)) = finished else {
                 self.switch_to_next_server();
                 continue;
             };
@@ -209,14 +218,28 @@ impl ServerPool {
         let remaining = deadline.saturating_duration_since(Instant::now());
         let attempt_timeout = if self.known.count() > 1 { remaining.min(ATTEMPT_TIMEOUT) } else { remaining };
         let intercepted = InterceptedService::new(channel, self.interceptor.clone());
-        let result = timeout(attempt_timeout, call(intercepted)).await;
+        let overdue = async {
+            // Unless the user has chosen the limit, it does not cut off a transfer that is still going on.
+            if self.request_timeout == super::DEFAULT_REQUEST_TIMEOUT {
+                tokio::time::sleep(remaining.saturating_sub(TRANSFER_PAUSE)).await;
+                server.traffic.stalled(remaining.min(TRANSFER_PAUSE)).await;
+            } else {
+                tokio::time::sleep(remaining).await;
+            }
+        };
+        let result = tokio::select! {
+            biased;
+            result = call(intercepted) => Ok(result),
+            () = overdue => Err(()),
+            () = server.traffic.stalled(attempt_timeout) => Err(()),
+        };
         let status = match result {
             Ok(Ok(response)) => {
                 self.known.observe(response.metadata(), true);
                 return Attempt::Success(response.into_inner());
             }
             Ok(Err(status)) => status,
-            Err(_) => {
+            Err(()) => {
                 let message = format!("No response from the server {address} within {attempt_timeout:.1?}");
                 return Attempt::OutcomeUnknown(message.into());
             }
@@ -283,15 +306,16 @@ impl ServerPool {
             .tcp_nodelay(true)
             .http2_keep_alive_interval(Duration::from_secs(10))
             .keep_alive_timeout(Duration::from_secs(5));
-        let channel = self.transport.connect(endpoint, SERVER_NAME).await.map_err(|error| {
-            if is_refused(&error) {
-                let question = "did you specify the right host or port?";
-                return ConnectionError::from(format!(
-                    "The connection to the server {address} was refused - {question}"
-                ));
-            }
-            ConnectionError { cause: ConnectionCause::of(&error), ..connect_error(root_cause(&error)) }
-        })?;
+        let channel =
+            self.transport.counting(&server.traffic).connect(endpoint, SERVER_NAME).await.map_err(|error| {
+                if is_refused(&error) {
+                    let question = "did you specify the right host or port?";
+                    return ConnectionError::from(format!(
+                        "The connection to the server {address} was refused - {question}"
+                    ));
+                }
+                ConnectionError { cause: ConnectionCause::of(&error), ..connect_error(root_cause(&error)) }
+            })?;
         if let Some(expired_at) = self.certificate_expired_at
             && !accepts_certificate(&channel).await
         {
