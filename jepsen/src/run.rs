@@ -4,6 +4,7 @@
 //! Invariant: a run that lacks a planned fault class, or that completed too few operations, is inconclusive and never a
 //! pass.
 
+mod bandwidth;
 mod checks;
 mod hung_disks;
 mod pod_ranges;
@@ -87,6 +88,8 @@ async fn run_on_hosts(plan: &scenario::Plan, hosts: Hosts) -> anyhow::Result<Rep
     let context = Arc::new(RunContext::new(cluster.clone()));
     let result = if plan.scenario.runs_procedures() {
         procedures::run(plan, &context, &dir).await
+    } else if plan.scenario.name == "bandwidth" {
+        bandwidth::run(plan, &context, &dir).await
     } else if plan.scenario.name == "ranges" {
         pod_ranges::run(plan, &context, &dir).await
     } else {

@@ -254,8 +254,17 @@ const FAILOVER: [Scenario; 4] = [
     },
 ];
 
-/// The scenarios in which servers are far apart or change their addresses.
-const TOPOLOGY: [Scenario; 2] = [
+/// The scenarios in which servers are far apart, have slow links or change their addresses.
+const TOPOLOGY: [Scenario; 3] = [
+    Scenario {
+        name: "bandwidth",
+        about: "bursts of large writes among small ones, while the servers' links carry 1 to 20 Mbit/s",
+        // The limits have their own sequence.
+        faults: &[],
+        servers: 3,
+        clocks: false,
+        disks: false,
+    },
     Scenario {
         name: "distance",
         about: "a 200 ms round trip between servers and slow disks throughout, with leader kills and partitions",

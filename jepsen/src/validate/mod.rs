@@ -2,6 +2,7 @@
 //! leases, endpoints and failover, and for the progress of writes. Pure.
 
 pub mod addresses;
+pub(crate) mod bandwidth;
 pub(crate) mod copies;
 pub mod dns;
 pub mod large_service;
