@@ -200,6 +200,8 @@ fn reverse_lookups() {
     check("1.2.0.192.in-addr.arpa.", PTR, &["REFUSED"]);
     check("2.0.192.in-addr.arpa.", PTR, &["REFUSED"]);
     check("0.96.10.in-addr.arpa.", PTR, &["NOERROR", &soa]);
+    check("0.96.10.in-addr.arpa.", RecordType::SOA, &["NOERROR", &soa]);
+    check("96.10.in-addr.arpa.", RecordType::SOA, &["NOERROR", &soa[1..]]);
     let ipv6_name = "2.1.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.0.6.9.0.0.0.0.d.f.ip6.arpa.";
     let response = render(&answer(&fixtures::state_v6(), &query(ipv6_name, PTR)));
     assert_eq!(response, format!("NOERROR\n{ipv6_name} PTR six.shop.svc.$"));
