@@ -75,7 +75,7 @@ replace_units() {
   program=$(program_of "$1") || return
   for file in "$units"/*; do
     case $file in
-      *.service | *.path) path=$1/systemd/system/${file##*/} ;;
+      *.service | *.path | *.socket) path=$1/systemd/system/${file##*/} ;;
       *.sysusers | *.tmpfiles) path=$1/${file##*.}.d/fairlead.conf ;;
       *) continue ;;
     esac
