@@ -2,8 +2,8 @@
 
 use super::{anomaly, verdict};
 use crate::history::Verdict;
+use core::time::Duration;
 use std::fmt;
-use std::time::Duration;
 
 /// Writes succeed again after this time, plus the time that the links need for [`MAX_BACKLOG_BYTES`].
 const RECOVERY_TIME: Duration = Duration::from_secs(5);
