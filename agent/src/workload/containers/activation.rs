@@ -1,4 +1,6 @@
-//! Tells whether connecting to Docker's socket would make systemd start a Docker that somebody has stopped.
+//! Detects a stopped Docker whose `docker.socket` still listens.
+//!
+//! A connection to that socket makes systemd start Docker again, so the agent must not open one.
 
 use crate::workload::systemd::{Bus, Systemd, SystemdError, UNIT_INTERFACE};
 use std::path::{Path, PathBuf};

@@ -88,7 +88,8 @@ pub(super) fn check_open_files((soft_limit, hard_limit): (u64, u64)) -> Finding 
     if hard_limit < MIN_OPEN_FILES {
         Finding::wrong(text, hint).with_topic(topic::FILES)
     } else if hard_limit < RECOMMENDED_OPEN_FILES {
-        // The server raises the soft limit itself. Only a note: under a service manager, the unit's limit applies instead of this shell's.
+        // The server raises the soft limit itself.
+        // Only a note: under a service manager, the unit's limit applies instead of this shell's.
         Finding::note(text).with_details(vec![format!("for a server with many clients, {hint}")])
     } else {
         Finding::ok(text)
