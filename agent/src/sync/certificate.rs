@@ -28,6 +28,8 @@ use tokio_util::sync::CancellationToken;
 const CHECK_INTERVAL_S: RangeInclusive<u64> = 1..=60;
 /// Checks are at most this fraction of the certificate's remaining time apart.
 const CHECKS_PER_REMAINING_TIME: u64 = 10;
+/// The delay after the first unsuccessful renewal. It doubles, up to the interval between checks.
+const FIRST_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Minimum interval between warnings that the join token does not work.
 const WARNING_INTERVAL: Duration = Duration::from_secs(60);
 /// A certificate that becomes valid within this many seconds is awaited rather than replaced. If this host's clock is
@@ -218,6 +220,7 @@ impl NodeCertificate {
 
     /// Renews the certificate whenever it is due, until cancelled. Failed renewals are retried.
     pub async fn run(self: std::sync::Arc<Self>, cancel: CancellationToken) {
+        let mut retry_delay = FIRST_RETRY_DELAY;
         for round in 0_usize.. {
             if let Some(credentials) = self.credentials()
                 && self.is_renewal_due()
@@ -239,9 +242,17 @@ impl NodeCertificate {
                     Err(error) => tracing::warn!(%error, "failed to renew the node certificate; will retry"),
                 }
             }
+            let mut delay = self.check_interval();
+            // The attempt has failed, or a server whose clock is behind has issued a certificate that is due already.
+            if self.is_renewal_due() {
+                delay = delay.min(retry_delay);
+                retry_delay = delay * 2;
+            } else {
+                retry_delay = FIRST_RETRY_DELAY;
+            }
             tokio::select! {
                 () = cancel.cancelled() => return,
-                () = tokio::time::sleep(self.check_interval()) => {}
+                () = tokio::time::sleep(delay) => {}
             }
         }
     }
