@@ -66,6 +66,8 @@ pub enum Response {
 struct Neighbor {
     heard_at: Option<Duration>,
     probed_at: Option<Duration>,
+    /// When the probe before the last one was sent.
+    previously_probed_at: Duration,
     /// The number of probes since the last reply.
     unanswered: u32,
     /// When the first of them was sent.
@@ -81,6 +83,12 @@ struct Neighbor {
 impl Neighbor {
     fn silence(&self, now: Duration) -> Duration {
         if self.unanswered == 0 { Duration::ZERO } else { now.saturating_sub(self.silent_since) }
+    }
+
+    /// Returns its silence up to the last probe that it has had the time to answer. It may have returned since.
+    fn proven_silence(&self, now: Duration) -> Duration {
+        let last_missed = self.probed_at.filter(|at| now + TOLERANCE >= *at + WATCH_INTERVAL);
+        self.silence(last_missed.unwrap_or(self.previously_probed_at))
     }
 
     fn is_overdue(&self, now: Duration) -> bool {
@@ -117,7 +125,7 @@ impl Neighbor {
         if self.unanswered == 0 {
             self.silent_since = now;
         }
-        self.probed_at = Some(now);
+        self.previously_probed_at = self.probed_at.replace(now).unwrap_or(now);
         self.unanswered = self.unanswered.saturating_add(1);
 
         let is_paused = self.silence(now) > RESOLVE_PAUSE && now < self.resolved_at + RESOLVE_PAUSE;
@@ -388,13 +396,12 @@ impl Segment {
         is_witnessed.then_some(holder.silence(now))
     }
 
-    /// Like [`Self::silence`], but needs no witness where there may be none.
+    /// Like [`Self::silence`], but needs no witness where there may be none. It leaves out the time since the last probe,
+    /// because the probes of a host that has been silent for long are far apart.
     pub fn absence(&self, address: IpAddr, now: Duration) -> Option<Duration> {
-        if self.gateway.is_some() {
-            return self.silence(address, now);
-        }
         let holder = self.neighbors.get(&address)?;
-        holder.is_silent().then(|| holder.silence(now))
+        let is_silent = if self.gateway.is_some() { self.silence(address, now).is_some() } else { holder.is_silent() };
+        is_silent.then(|| holder.proven_silence(now))
     }
 
     /// Returns whether some neighbor has just responded.

@@ -188,11 +188,27 @@ fn connections_wait_five_seconds_for_a_dead_holder_and_those_before_it_go_on() {
     lan.faults[2] = Faults::paused();
     lan.run_for(ms(4_900));
     assert_eq!((lan.cache[&ip], lan.fate(ip, 1), lan.fate(ip, 2)), (3, Fate::Lost, Fate::Lost));
-    lan.run_for(ms(800));
+    lan.run_for(ms(2_000));
     assert_eq!((lan.fate(ip, 1), lan.fate(ip, 2)), (Fate::Delivered, Fate::Reset));
     lan.faults[2] = Faults::default();
     lan.run_for(ms(2_000));
     assert_eq!((lan.fate(ip, 1), lan.fate(ip, 2)), (Fate::Delivered, Fate::Delivered));
+}
+
+#[test]
+fn holder_that_returns_between_two_probes_keeps_its_connections() {
+    for pause in (4_000..5_000).step_by(100) {
+        let (mut lan, ip) = three_nodes(false);
+        lan.move_address(ip, 2);
+        lan.run_for(ms(3_000));
+        lan.faults[2] = Faults::paused();
+        lan.run_for(ms(pause));
+        lan.faults[2] = Faults::default();
+        for _ in 0..100 {
+            lan.run_for(ms(20));
+            assert_ne!(lan.fate(ip, 2), Fate::Reset, "after a pause of {pause} ms");
+        }
+    }
 }
 
 #[test]
