@@ -228,8 +228,9 @@ impl HostController {
         }
         facts.host.multihomed = facts::multihomed(&network);
 
-        let ports = self.record.published.values().flatten().chain(&self.record.discovered);
-        facts::publish(&mut facts.host, ports, &network);
+        let reported = self.record.published.values().flatten().copied().collect();
+        let ports = facts::merge_ports(reported, &self.record.discovered);
+        facts::publish(&mut facts.host, ports.iter(), &network);
         // The host routes between the pod network's containers, so their replies need no masquerading.
         facts.host.container_networks.retain(|net| !self.pod_network.iter().any(|range| range.contains(net)));
 

@@ -2,11 +2,11 @@
 
 use crate::host::overlap::Overlap;
 use crate::kernel::network::Network;
-use crate::plan::published::PublishedPort;
+use crate::plan::published::{PublishedPort, PublishedPorts};
 use crate::plan::{Family, HostFacts};
 use ipnet::IpNet;
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 
 /// Sets the facts that keep the rules away from the host's own traffic. `peers` are the other nodes' addresses.
 ///
@@ -38,6 +38,18 @@ pub fn multihomed(network: &Network) -> Vec<Family> {
 pub fn bridge_network(network: &Network, container: IpAddr) -> Option<IpNet> {
     let address = network.connected(container)?;
     network.interfaces.get(&address.interface)?.is_bridge.then(|| address.net.trunc())
+}
+
+/// Returns the ports that the engines have `reported`, and the others that were `discovered` in the host's NAT rules. Those
+/// rules are read less often, so they may still lead to the container that had a port before.
+pub fn merge_ports(mut reported: Vec<PublishedPort>, discovered: &[PublishedPort]) -> Vec<PublishedPort> {
+    let known: PublishedPorts = reported.iter().copied().collect();
+    let is_reported = |port: &PublishedPort| {
+        let Some(address) = port.host_address else { return false };
+        known.container(port.protocol, SocketAddr::new(address, port.host_port), &[address]).is_some()
+    };
+    reported.extend(discovered.iter().filter(|port| !is_reported(port)));
+    reported
 }
 
 /// Sets the published ports whose containers the host reaches directly, and their networks. A network stays listed while
@@ -83,6 +95,20 @@ mod tests {
         assert_eq!(protected(&network, &["192.0.2.2"]), HostFacts::default());
         let facts = protected(&network, &["10.96.0.80"]);
         assert_eq!((facts.shared_ranges.len(), facts.protected.len()), (1, 0));
+    }
+
+    #[test]
+    fn engine_overrules_what_was_discovered_about_its_port() {
+        let port = |host_address: Option<&str>, host_port, container: &str| PublishedPort {
+            protocol: Protocol::Tcp,
+            host_address: host_address.map(|address| address.parse().unwrap()),
+            host_port,
+            container: container.parse().unwrap(),
+        };
+        let reported = port(None, 1, "172.17.0.4:80");
+        let (outdated, other) =
+            (port(Some("10.0.0.11"), 1, "172.17.0.2:80"), port(Some("10.0.0.11"), 2, "172.17.0.3:80"));
+        assert_eq!(merge_ports(vec![reported], &[outdated, other]), [reported, other]);
     }
 
     #[test]
