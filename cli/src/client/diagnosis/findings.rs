@@ -47,6 +47,8 @@ pub struct Finding {
     pub incomplete: bool,
     /// True for a note that only a part of a Service works.
     pub is_partial: bool,
+    /// True for a note that asks the user to change something, and is therefore part of a short report too.
+    pub is_advice: bool,
 }
 
 impl Finding {
@@ -60,6 +62,7 @@ impl Finding {
             topic: "",
             incomplete: false,
             is_partial: false,
+            is_advice: false,
         }
     }
 
@@ -71,6 +74,11 @@ impl Finding {
     /// Creates a note that only a part of a Service works. It does not fail `why`, but the Service counts as degraded.
     pub fn partial(text: impl Into<String>) -> Self {
         Self { is_partial: true, ..Self::note(text) }
+    }
+
+    /// Creates a note that asks the user to change something.
+    pub fn advice(text: impl Into<String>) -> Self {
+        Self { is_advice: true, ..Self::note(text) }
     }
 
     /// Creates a warning.

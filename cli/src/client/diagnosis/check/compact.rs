@@ -19,13 +19,17 @@ pub fn render(sections: &[Section]) -> String {
         for level in [Level::Wrong, Level::Warn] {
             text.extend(section.findings.iter().filter(|it| it.level == level).map(|finding| finding.render(true)));
         }
+        text += &render_advice(section);
         text.push('\n');
     }
     let mut nodes = Vec::new();
     for section in healthy {
         match section.name.strip_prefix(NODE_PREFIX) {
             Some(node) => nodes.push(node),
-            None => text += &describe_healthy(section).render(false),
+            None => {
+                text += &describe_healthy(section).render(false);
+                text += &render_advice(section);
+            }
         }
     }
     if !nodes.is_empty() {
@@ -33,6 +37,10 @@ pub fn render(sections: &[Section]) -> String {
         text += &Finding::ok(format!("{noun} {}", format_addresses(nodes.iter()))).render(false);
     }
     text + &summarize(sections).replace('\n', " To see every check, pass --all.\n")
+}
+
+fn render_advice(section: &Section) -> String {
+    section.findings.iter().filter(|finding| finding.is_advice).map(|finding| finding.render(false)).collect()
 }
 
 /// An area in which no check has passed is not called healthy.
@@ -56,7 +64,7 @@ mod tests {
     fn problems_come_first_and_each_healthy_area_takes_a_line() {
         let healthy = |name: &str| Section::new(name, vec![Finding::ok("a"), Finding::note("b")]);
         let sections = [
-            healthy("servers"),
+            Section::new("servers", vec![Finding::ok("a"), Finding::note("b"), Finding::advice("add one")]),
             Section::new("tokens", vec![Finding::ok("c"), Finding::warn("old", "delete it")]),
             Section::new("traffic", vec![Finding::note("not tested")]),
             healthy("node n1"),
@@ -65,7 +73,8 @@ mod tests {
         ];
         let expected = "node n2\n  [wrong] down\n          hint: start it\n  [warn]  slow\n\n\
                         tokens\n  [warn]  old\n          hint: delete it\n\n\
-                        \x20 [ok]    servers\n  [note]  traffic: not tested\n  [ok]    nodes n1, n3\n\
+                        \x20 [ok]    servers\n  [note]  add one\n  [note]  traffic: not tested\n\
+                        \x20 [ok]    nodes n1, n3\n\
                         Something is wrong. To see every check, pass --all.\n";
         assert_eq!(render(&sections), expected);
     }
