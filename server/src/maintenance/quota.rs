@@ -218,8 +218,11 @@ pub async fn monitor(
         }
         let includes_nodes = reserve.is_exhausted(limits, &usage, &decision);
         gate.set(decision.refuse.as_deref(), includes_nodes);
-        let exceptions =
-            if includes_nodes { "deletions and Node updates" } else { "deletions, Node updates and agents' pods" };
+        let exceptions = if includes_nodes {
+            "deletions, updates that shrink an object, and Node updates"
+        } else {
+            "deletions, updates that shrink an object, Node updates and agents' pods"
+        };
         let alarm =
             decision.refuse.as_ref().map(|reason| format!("writes are blocked, except for {exceptions}: {reason}"));
         alarms.set("space", alarm);
