@@ -14,14 +14,17 @@ use std::time::{Duration, Instant};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
-/// Time limit for all consumers to agree with the pods.
+/// Time limit for all consumers to agree with the pods. It starts again while a watcher is still catching up, which takes
+/// long on a busy machine.
 const CONVERGENCE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Polls each consumer until it agrees with the pods or the time is up, and records its last view. Returns whether
 /// all of them agree.
 pub(super) async fn record_final_views(worker: &mut Worker, watcher_names: &[String]) -> bool {
-    let (context, started) = (worker.stage.clone(), Instant::now());
+    let context = worker.stage.clone();
+    let mut progressed_at = Instant::now();
+    let mut watched = context.large_service.locked().watchers.clone();
     while !context.is_stopped() {
         // A write with an unknown outcome can still take effect, so the pods are listed each time.
         let Some(pods) = record_pods(worker).await else { continue };
@@ -33,7 +36,12 @@ pub(super) async fn record_final_views(worker: &mut Worker, watcher_names: &[Str
         };
         let agrees = |view: &FinalView| view.found.as_ref().is_ok_and(|found| sorted(found) == sorted(&view.expected));
         let has_converged = views.iter().all(agrees);
-        if has_converged || started.elapsed() >= CONVERGENCE_TIMEOUT {
+        let latest = context.large_service.locked().watchers.clone();
+        if latest != watched {
+            watched = latest;
+            progressed_at = Instant::now();
+        }
+        if has_converged || progressed_at.elapsed() >= CONVERGENCE_TIMEOUT {
             context.large_service.locked().final_views.extend(views);
             return has_converged;
         }
