@@ -77,3 +77,27 @@ fn deleted_node_cannot_take_its_name_back_from_a_successor() {
     assert!(!cluster.run(&["get", "node", "a1"], "").status.success());
     assert!(!cluster.ok(&["cert", "revocations"], "").contains("a1"));
 }
+
+#[test]
+fn node_that_joined_again_after_the_backup_keeps_its_access_after_a_restore() {
+    let mut cluster = Cluster::start_secure(1, &[]);
+    let join_afresh = |cluster: &Cluster| {
+        let _ = std::fs::remove_dir_all(cluster.dir.path().join("a1"));
+        let mut agent = cluster.start_agent("a1");
+        eventually("the node joins", || cluster.run(&["get", "node", "a1"], "").status.success().then_some(()));
+        agent.kill_9();
+        cluster.ok(&["delete", "node", "a1"], "");
+    };
+    join_afresh(&cluster);
+    join_afresh(&cluster);
+    let backup = cluster.backup();
+    join_afresh(&cluster);
+    cluster.restore(&backup);
+
+    // Without a token, it cannot get another certificate.
+    let mut command = cluster.fairlead();
+    command.args(["--server", &cluster.grpc(0), "agent", "--mode", "dry-run", "--node-ip", "127.0.0.1"]);
+    command.args(["--node-name", "a1", "--state-dir"]).arg(cluster.dir.path().join("a1"));
+    let _agent = Process::start(&mut command, cluster.dir.path().join("returned.log"));
+    eventually("the node returns", || cluster.run(&["get", "node", "a1"], "").status.success().then_some(()));
+}

@@ -59,6 +59,7 @@ mod secrets;
 mod secure;
 mod servers;
 mod slices;
+mod slow_links;
 mod snapshot;
 mod standard_grpc;
 mod tokens;
