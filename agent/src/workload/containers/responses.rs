@@ -261,6 +261,15 @@ mod tests {
         }
     }
 
+    #[test]
+    fn container_that_podman_lists_as_running_can_be_stopping() {
+        for (status, expected) in [("Stopping", "stopping"), ("Up 2 seconds", "running")] {
+            let mut summary = json!({"State": "running", "Status": status});
+            restore_stopping_state(&mut summary);
+            assert_eq!(summary["State"], expected);
+        }
+    }
+
     fn network(number: u8, is_dual_stack: bool) -> Value {
         let ipv6 = |host: u8| if is_dual_stack { format!("fd00:{number}::{host}") } else { String::new() };
         json!({"IPAddress": format!("10.89.{number}.2"), "Gateway": format!("10.89.{number}.1"),
