@@ -24,6 +24,7 @@ rows=() json=() title="" begun=0 result=FAILED
 . ./deploy_tutorial.sh
 . ./deploy_mishaps.sh
 . ./deploy_lifecycle.sh
+. ./deploy_engines.sh
 
 finish() {
   local status=$?
@@ -40,6 +41,6 @@ trap 'result=stopped; exit 143' TERM HUP
 trap 'fail "a command failed, as said above"' ERR
 
 phases=${PHASES:-$([ -n "$short" ] && echo "up virgin site again traffic dns units reset tutorial dhcp lifecycle" ||
-  echo "up virgin site again traffic dns units upgrade add remove power backup rotate quorum reset tutorial tutorial_again pod_network mishaps refusals interruptions adoption down up dhcp lifecycle")}
+  echo "up virgin site again traffic dns units upgrade add remove power backup rotate quorum reset tutorial tutorial_again pod_network mishaps refusals interruptions adoption down up engines down up dhcp lifecycle")}
 for phase in $phases; do "phase_$phase"; done
 result="all held"
