@@ -84,7 +84,7 @@ impl<P: Plane> Reconciler<P> {
     /// Returns the operations that make the same change in the kernel, or `None` if there is nothing to program or to
     /// report. The operations are usable only if `in_sync` is still set afterwards.
     fn compile(&mut self, view: &NodeView, touched: &ViewChanges) -> Option<Vec<P::Op>> {
-        record_change_metrics(view, touched);
+        count_service_changes(view, touched);
         let revision_changed = self.revision != view.revision;
         self.revision = view.revision;
         let is_first = self.desired.is_none();
@@ -146,13 +146,15 @@ impl<P: Plane> Reconciler<P> {
 
         // A new revision counts even without operations, because it has to be reported as applied.
         let needs_update = is_first || revision_changed || !complete || !ops.is_empty();
+        // A pass that changes nothing ends without a sync, so it must not look as if one were pending.
+        if needs_update {
+            metrics::gauge!("kubeproxy_sync_proxy_rules_last_queued_timestamp_seconds").set(now());
+        }
         needs_update.then_some(ops)
     }
 }
 
-/// Updates kube-proxy's metrics of queued changes.
-fn record_change_metrics(view: &NodeView, touched: &ViewChanges) {
-    metrics::gauge!("kubeproxy_sync_proxy_rules_last_queued_timestamp_seconds").set(now());
+fn count_service_changes(view: &NodeView, touched: &ViewChanges) {
     let count = if touched.all { view.services.len() } else { touched.services.len() };
     metrics::counter!("kubeproxy_sync_proxy_rules_service_changes_total").increment(count as u64);
 }

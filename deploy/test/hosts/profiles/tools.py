@@ -4,7 +4,9 @@ import concurrent.futures
 import itertools
 import socket
 import threading
+import time
 
+from deploy.harness.cluster import AGENT_METRICS_PORT
 from deploy.harness.objects import DEFAULT_NAMESPACE, SERVICE_PORT, service_manifest, write_workload
 from deploy.harness.suite import NO_NFTABLES
 from deploy.harness.system import Failure
@@ -14,6 +16,27 @@ from deploy.test.hosts.traffic import flows, listen, send
 
 NFTABLES_ONLY = {"iptables": "this data plane does not program rules with nft", **NO_NFTABLES}
 BACKENDS = [f"sticky-{number}" for number in range(8)]
+
+
+@profile("idle-sync", "a change on the host that needs no new rules", excluded=NFTABLES_ONLY)
+def idle_sync(case):
+    """The alert FairleadSyncStuck compares these two times."""
+    case.build()
+    case.start(case.ordinary_flows(), f"--listen-metrics=0.0.0.0:{AGENT_METRICS_PORT}")
+    case.cluster.program_a_change()
+    # The conditions that the agent reports after its start would cause further syncs.
+    time.sleep(5)
+    case.n1.configure("link add spare up type bridge")
+    time.sleep(2)
+
+    def problems():
+        metrics = case.agents[case.n1].metrics()
+        queued = metrics["kubeproxy_sync_proxy_rules_last_queued_timestamp_seconds"]
+        synced = metrics["kubeproxy_sync_proxy_rules_last_timestamp_seconds"]
+        return [f"queued at {queued}, but last synced at {synced}"] if queued > synced else []
+
+    case.eventually("no update is pending", problems)
+    case.n1.configure("link delete spare")
 
 
 @profile("plain", "no firewall; connectivity test with a backend that never accepts", short=("nftables",))
