@@ -8,6 +8,7 @@ mod escaping;
 mod exporter;
 mod log_queue;
 mod otlp_config;
+mod process;
 
 pub use log_queue::finish_log;
 
@@ -205,7 +206,8 @@ fn resource(settings: &Settings, environment: &mut Environment) -> Resource {
 /// Fails if a recorder is already installed.
 pub fn install_metrics(tables: &[&[Metric]]) -> anyhow::Result<Arc<dyn Fn() -> String + Send + Sync>> {
     let handle = install_recorder(tables)?;
-    Ok(Arc::new(move || handle.render()))
+    let started_at = std::time::SystemTime::now();
+    Ok(Arc::new(move || handle.render() + &process::render(started_at)))
 }
 
 fn install_recorder(tables: &[&[Metric]]) -> anyhow::Result<PrometheusHandle> {

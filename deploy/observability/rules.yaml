@@ -172,6 +172,47 @@ groups:
       summary: Scheduled backups are failing on server {{ $labels.node }}.
       description: '`fairlead status` shows the reason. Check that --backup-dir is writable and has space, and that the cluster has a quorum.'
       runbook: deploy/observability/README.md#fairleadbackupfails
+  - alert: FairleadBackupStale
+    expr: >-
+      time() - max by (job) (fairlead_backup_last_timestamp_seconds)
+      > 2 * max by (job) (fairlead_backup_interval_seconds > 0)
+    for: 15m
+    labels: {severity: warning}
+    annotations:
+      summary: The newest backup of cluster {{ $labels.job }} is older than two backup intervals.
+      description: Run `fairlead check`, and read the servers' logs.
+      runbook: deploy/observability/README.md#fairleadbackupstale
+  - alert: FairleadServerHangs
+    expr: fairlead_alarm_in_force{alarm="hang"} == 1
+    for: 1m
+    labels: {severity: warning}
+    annotations:
+      summary: A call of server {{ $labels.node }} has not returned for over a minute.
+      description: '`fairlead status` names the call. Check the disk or the program that it waits for.'
+      runbook: deploy/observability/README.md#fairleadserverhangs
+  - alert: FairleadServerAddressUnused
+    expr: fairlead_alarm_in_force{alarm="address"} == 1
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: The other servers do not use the peer address that {{ $labels.node }} advertises.
+      description: '`fairlead status` shows both addresses.'
+      runbook: deploy/observability/README.md#fairleadserveraddressunused
+  - alert: FairleadServerRolledBack
+    expr: fairlead_alarm_in_force{alarm="rollback"} == 1
+    labels: {severity: warning}
+    annotations:
+      summary: Server {{ $labels.node }} started from an older copy of its data directory.
+      description: Acknowledged writes may be lost if other servers were restored too. Read the runbook.
+      runbook: deploy/observability/README.md#fairleadserverrolledback
+  - alert: FairleadAuditLogDown
+    expr: fairlead_alarm_in_force{alarm="audit"} == 1
+    for: 5m
+    labels: {severity: warning}
+    annotations:
+      summary: Server {{ $labels.node }} still cannot write its audit log.
+      description: It accepts changes without recording them. `fairlead status` shows the reason.
+      runbook: deploy/observability/README.md#fairleadauditlogfails
   - alert: FairleadCertificateExpires
     expr: >-
       fairlead_certificate_expiry_timestamp_seconds{certificate!~".+-authority"} - time() < 5 * 86400
@@ -370,6 +411,43 @@ groups:
       summary: The agent on node {{ $labels.node }} spends {{ $value | humanizePercentage }} of its time scanning the conntrack table.
       description: Remove fewer endpoints at a time, or reduce the size of the conntrack table.
       runbook: deploy/observability/README.md#fairleadconntrackslow
+- name: fairlead-services
+  rules:
+  # A server without a leader may have an outdated state. A Service that has had no backends for an hour counts as unused.
+  - alert: FairleadServiceWithoutEndpoints
+    expr: >-
+      max by (job, namespace, service) (fairlead_service_endpoints{state="ready"} and on (job, node) fairlead_raft_has_leader == 1) == 0
+      and on (job, namespace, service) max_over_time(fairlead_service_endpoints[1h]) > 0
+    for: 3m
+    labels: {severity: critical}
+    annotations:
+      summary: Service {{ $labels.namespace }}/{{ $labels.service }} has no ready endpoint.
+      description: Its clients fail. Run `fairlead why {{ $labels.service }} -n {{ $labels.namespace }}`.
+      runbook: deploy/observability/README.md#fairleadservicewithoutendpoints
+  - alert: FairleadNodeConditionFails
+    expr: max by (job, node_name, condition) (fairlead_node_condition_failing and on (job, node) fairlead_raft_has_leader == 1)
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: '{{ $labels.condition }} fails on node {{ $labels.node_name }}.'
+      description: Service traffic fails there. `fairlead check` shows the cause and the fix.
+      runbook: deploy/observability/README.md#fairleadnodeconditionfails
+  - alert: FairleadAddressWithoutOwner
+    expr: max by (job, address) (fairlead_address_owner and on (job, node) fairlead_raft_has_leader == 1) == 0
+    for: 2m
+    labels: {severity: critical}
+    annotations:
+      summary: No node announces the LoadBalancer address {{ $labels.address }}.
+      description: Run `fairlead check` to find its Service, and then `fairlead why`.
+      runbook: deploy/observability/README.md#fairleadaddresswithoutowner
+  - alert: FairleadAddressConflict
+    expr: max by (job, address) (fairlead_address_conflict and on (job, node) fairlead_raft_has_leader == 1) == 1
+    for: 2m
+    labels: {severity: critical}
+    annotations:
+      summary: Another machine uses the LoadBalancer address {{ $labels.address }}.
+      description: '`fairlead check` shows that machine''s Ethernet address.'
+      runbook: deploy/observability/README.md#fairleadaddressconflict
 - name: fairlead-dns
   rules:
   - alert: FairleadDnsErrors

@@ -840,3 +840,141 @@ tests:
         summary: "Server n2 has 1 DNS upstream(s) in state looping."
         description: "Names outside the cluster fail if no other upstream serves them. Its log names the upstream. Restore that, or correct `--dns-upstream`."
         runbook: deploy/observability/README.md#fairleaddnsupstreamfailing
+- name: FairleadBackupStale
+  interval: 1m
+  input_series:
+  - {series: 'fairlead_backup_last_timestamp_seconds{job="fairlead",role="server",node="n1"}', values: '1x150'}
+  - {series: 'fairlead_backup_interval_seconds{job="fairlead",role="server",node="n1"}', values: '3600x150'}
+  alert_rule_test:
+  - {eval_time: 130m, alertname: FairleadBackupStale}
+  - eval_time: 140m
+    alertname: FairleadBackupStale
+    exp_alerts:
+    - exp_labels: {job: "fairlead", severity: "warning"}
+      exp_annotations:
+        summary: "The newest backup of cluster fairlead is older than two backup intervals."
+        description: "Run `fairlead check`, and read the servers' logs."
+        runbook: deploy/observability/README.md#fairleadbackupstale
+- name: FairleadServerHangs
+  interval: 1m
+  input_series:
+  - {series: 'fairlead_alarm_in_force{job="fairlead",role="server",node="n1",alarm="hang"}', values: '0x4 1x20'}
+  alert_rule_test:
+  - {eval_time: 4m, alertname: FairleadServerHangs}
+  - eval_time: 8m
+    alertname: FairleadServerHangs
+    exp_alerts:
+    - exp_labels: {job: "fairlead", role: "server", node: "n1", alarm: "hang", severity: "warning"}
+      exp_annotations:
+        summary: "A call of server n1 has not returned for over a minute."
+        description: "`fairlead status` names the call. Check the disk or the program that it waits for."
+        runbook: deploy/observability/README.md#fairleadserverhangs
+- name: FairleadServerAddressUnused
+  interval: 1m
+  input_series:
+  - {series: 'fairlead_alarm_in_force{job="fairlead",role="server",node="n1",alarm="address"}', values: '0x4 1x20'}
+  alert_rule_test:
+  - {eval_time: 8m, alertname: FairleadServerAddressUnused}
+  - eval_time: 12m
+    alertname: FairleadServerAddressUnused
+    exp_alerts:
+    - exp_labels: {job: "fairlead", role: "server", node: "n1", alarm: "address", severity: "warning"}
+      exp_annotations:
+        summary: "The other servers do not use the peer address that n1 advertises."
+        description: "`fairlead status` shows both addresses."
+        runbook: deploy/observability/README.md#fairleadserveraddressunused
+- name: FairleadServerRolledBack
+  interval: 1m
+  input_series:
+  - {series: 'fairlead_alarm_in_force{job="fairlead",role="server",node="n1",alarm="rollback"}', values: '0x4 1x20'}
+  alert_rule_test:
+  - {eval_time: 4m, alertname: FairleadServerRolledBack}
+  - eval_time: 6m
+    alertname: FairleadServerRolledBack
+    exp_alerts:
+    - exp_labels: {job: "fairlead", role: "server", node: "n1", alarm: "rollback", severity: "warning"}
+      exp_annotations:
+        summary: "Server n1 started from an older copy of its data directory."
+        description: "Acknowledged writes may be lost if other servers were restored too. Read the runbook."
+        runbook: deploy/observability/README.md#fairleadserverrolledback
+- name: FairleadAuditLogDown
+  interval: 1m
+  input_series:
+  - {series: 'fairlead_alarm_in_force{job="fairlead",role="server",node="n1",alarm="audit"}', values: '0x4 1x20'}
+  alert_rule_test:
+  - {eval_time: 8m, alertname: FairleadAuditLogDown}
+  - eval_time: 12m
+    alertname: FairleadAuditLogDown
+    exp_alerts:
+    - exp_labels: {job: "fairlead", role: "server", node: "n1", alarm: "audit", severity: "warning"}
+      exp_annotations:
+        summary: "Server n1 still cannot write its audit log."
+        description: "It accepts changes without recording them. `fairlead status` shows the reason."
+        runbook: deploy/observability/README.md#fairleadauditlogfails
+- name: FairleadServiceWithoutEndpoints
+  interval: 1m
+  input_series:
+  - {series: 'fairlead_raft_has_leader{job="fairlead",role="server",node="n1"}', values: '1x90'}
+  - {series: 'fairlead_service_endpoints{job="fairlead",role="server",node="n1",namespace="shop",service="web",state="ready"}', values: '2x4 0x80'}
+  - {series: 'fairlead_service_endpoints{job="fairlead",role="server",node="n1",namespace="shop",service="web",state="unready"}', values: '0x85'}
+  - {series: 'fairlead_service_endpoints{job="fairlead",role="server",node="n1",namespace="shop",service="restarted",state="ready"}', values: '1x6 0 0 1x80'}
+  - {series: 'fairlead_service_endpoints{job="fairlead",role="server",node="n1",namespace="shop",service="unused",state="ready"}', values: '0x85'}
+  - {series: 'fairlead_service_endpoints{job="fairlead",role="server",node="n1",namespace="shop",service="unused",state="unready"}', values: '0x85'}
+  alert_rule_test:
+  - {eval_time: 6m, alertname: FairleadServiceWithoutEndpoints}
+  - eval_time: 10m
+    alertname: FairleadServiceWithoutEndpoints
+    exp_alerts:
+    - exp_labels: {job: "fairlead", namespace: "shop", service: "web", severity: "critical"}
+      exp_annotations:
+        summary: "Service shop/web has no ready endpoint."
+        description: "Its clients fail. Run `fairlead why web -n shop`."
+        runbook: deploy/observability/README.md#fairleadservicewithoutendpoints
+  - {eval_time: 70m, alertname: FairleadServiceWithoutEndpoints}
+- name: FairleadNodeConditionFails
+  interval: 1m
+  input_series:
+  - {series: 'fairlead_raft_has_leader{job="fairlead",role="server",node="n1"}', values: '1x90'}
+  - {series: 'fairlead_node_condition_failing{job="fairlead",role="server",node="n1",node_name="w1",condition="ForwardingEnabled"}', values: '_x5 1x20'}
+  alert_rule_test:
+  - {eval_time: 8m, alertname: FairleadNodeConditionFails}
+  - eval_time: 12m
+    alertname: FairleadNodeConditionFails
+    exp_alerts:
+    - exp_labels: {job: "fairlead", node_name: "w1", condition: "ForwardingEnabled", severity: "critical"}
+      exp_annotations:
+        summary: "ForwardingEnabled fails on node w1."
+        description: "Service traffic fails there. `fairlead check` shows the cause and the fix."
+        runbook: deploy/observability/README.md#fairleadnodeconditionfails
+- name: FairleadAddressWithoutOwner
+  interval: 1m
+  input_series:
+  - {series: 'fairlead_raft_has_leader{job="fairlead",role="server",node="n1"}', values: '1x90'}
+  - {series: 'fairlead_address_owner{job="fairlead",role="server",node="n1",address="192.0.2.1",owner="w1"}', values: '1x4 stale'}
+  - {series: 'fairlead_address_owner{job="fairlead",role="server",node="n1",address="192.0.2.1"}', values: '_x5 0x20'}
+  - {series: 'fairlead_address_owner{job="fairlead",role="server",node="n1",address="192.0.2.2",owner="w1"}', values: '1x25'}
+  alert_rule_test:
+  - {eval_time: 6m, alertname: FairleadAddressWithoutOwner}
+  - eval_time: 9m
+    alertname: FairleadAddressWithoutOwner
+    exp_alerts:
+    - exp_labels: {job: "fairlead", address: "192.0.2.1", severity: "critical"}
+      exp_annotations:
+        summary: "No node announces the LoadBalancer address 192.0.2.1."
+        description: "Run `fairlead check` to find its Service, and then `fairlead why`."
+        runbook: deploy/observability/README.md#fairleadaddresswithoutowner
+- name: FairleadAddressConflict
+  interval: 1m
+  input_series:
+  - {series: 'fairlead_raft_has_leader{job="fairlead",role="server",node="n1"}', values: '1x90'}
+  - {series: 'fairlead_address_conflict{job="fairlead",role="server",node="n1",address="192.0.2.1"}', values: '0x4 1x20'}
+  alert_rule_test:
+  - {eval_time: 6m, alertname: FairleadAddressConflict}
+  - eval_time: 9m
+    alertname: FairleadAddressConflict
+    exp_alerts:
+    - exp_labels: {job: "fairlead", address: "192.0.2.1", severity: "critical"}
+      exp_annotations:
+        summary: "Another machine uses the LoadBalancer address 192.0.2.1."
+        description: "`fairlead check` shows that machine's Ethernet address."
+        runbook: deploy/observability/README.md#fairleadaddressconflict

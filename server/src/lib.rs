@@ -17,6 +17,7 @@ pub mod http;
 pub mod kube;
 pub mod maintenance;
 pub mod metrics;
+mod object_metrics;
 pub mod pki;
 pub mod raft;
 mod run;

@@ -45,6 +45,28 @@ pub const METRICS: &[Metric] = &[
     gauge("fairlead_state_quota_bytes", "Storage quota in bytes, set by --quota-mib. 0 means unlimited."),
     gauge("fairlead_state_nodes", "Number of nodes, by lease state (live or expired)."),
     gauge("fairlead_state_machine_version", "Machine version in use."),
+    gauge(
+        "fairlead_service_endpoints",
+        "Endpoints of a Service, by state (ready or unready). Terminating ones count as neither.",
+    ),
+    gauge(
+        "fairlead_address_owner",
+        "1 for each node that announces a LoadBalancer address. 0, without an owner label, if none does.",
+    ),
+    gauge("fairlead_address_conflict", "1 if another machine uses a LoadBalancer address, otherwise 0."),
+    labelled_counter(
+        "fairlead_address_moves_total",
+        "Changes of a LoadBalancer address's owner since this member was first scraped.",
+    ),
+    gauge(
+        "fairlead_node_condition_failing",
+        "1 for each condition that fails on a live node, by node_name and condition.",
+    ),
+    gauge("fairlead_backup_interval_seconds", "Interval between scheduled backups. 0 if this member saves none."),
+    gauge(
+        "fairlead_backup_last_timestamp_seconds",
+        "When this member's newest backup was last known to be current, as a Unix timestamp. 0 if never.",
+    ),
     histogram("fairlead_storage_commit_seconds", "Duration of one batch of synced writes to the log."),
     gauge("fairlead_storage_free_bytes", "Free bytes on the data directory's disk."),
     gauge(
@@ -120,6 +142,9 @@ pub fn update_gauges(consensus: &Consensus, nodes: &Nodes, limits: Limits, certi
     set("fairlead_state_quota_bytes", u64_to_f64(limits.quota));
     set("fairlead_storage_min_free_bytes", u64_to_f64(limits.min_free));
     set("fairlead_sync_nodes", usize_to_f64(nodes.local_count()));
+    let backups = nodes.backups.borrow().clone();
+    set("fairlead_backup_interval_seconds", u64_to_f64(backups.interval_ms) / 1_000.0);
+    set("fairlead_backup_last_timestamp_seconds", u64_to_f64(backups.newest_ms) / 1_000.0);
     let expired = state.leases().filter(|lease| lease.expired).count();
     for (lease, nodes) in [("live", state.leases().count() - expired), ("expired", expired)] {
         metrics::gauge!("fairlead_state_nodes", "lease" => lease).set(usize_to_f64(nodes));

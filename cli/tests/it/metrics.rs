@@ -11,6 +11,8 @@ use std::process::Command;
 const SERVER: &[Metric] = fairlead_server::metrics::METRICS;
 const AGENT: &[Metric] = fairlead_agent::metrics::METRICS;
 
+const PROCESS_NOTE: &str = "Servers and agents also export the standard `process_*` metrics, for CPU time, memory, threads, open files and start time.";
+
 fn kind_name(kind: MetricKind) -> &'static str {
     match kind {
         MetricKind::Counter => "counter",
@@ -29,7 +31,7 @@ fn render_table(title: &str, metrics: &[Metric]) -> String {
 fn metrics_doc_matches_metric_tables() {
     let server_only: Vec<Metric> = SERVER.iter().filter(|metric| !DNS.contains(metric)).copied().collect();
     let expected = format!(
-        "# Metrics\n\nMetric names are stable across releases. Times are in seconds and sizes are in bytes.\n\n{}\n{}\n{}",
+        "# Metrics\n\nMetric names are stable across releases. Times are in seconds and sizes are in bytes.\n{PROCESS_NOTE}\n\n{}\n{}\n{}",
         render_table("Server (`--listen-metrics`, with a client certificate)", &server_only),
         render_table("Agent (`--listen-metrics`)", AGENT),
         render_table("DNS (servers and agents)", DNS)
@@ -60,8 +62,8 @@ fn recorded_metrics_match_metric_tables() {
     }
     let mut recorded = BTreeSet::new();
     for text in &texts {
-        for kind in ["counter!(", "gauge!(", "histogram!("] {
-            for rest in text.split(&format!("metrics::{kind}")).skip(1) {
+        for call in ["metrics::counter!(", "metrics::gauge!(", "metrics::histogram!(", "= Family::new("] {
+            for rest in text.split(call).skip(1) {
                 recorded.extend(rest.trim_start().strip_prefix('"').and_then(|rest| rest.split('"').next()));
             }
         }
@@ -97,6 +99,21 @@ fn sample_value(text: &str, series: &str) -> Option<f64> {
     text.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' ')?.parse().ok())
 }
 
+fn assert_process_metrics(text: &str) {
+    for (name, plausible) in [
+        ("cpu_seconds_total", 1e-3..1e3),
+        ("resident_memory_bytes", 1e6..1e10),
+        ("virtual_memory_bytes", 1e7..1e13),
+        ("threads", 2.0..1e3),
+        ("open_fds", 4.0..1e3),
+        ("max_fds", 1e3..1e10),
+        ("start_time_seconds", 1.7e9..1e10),
+    ] {
+        let value = sample_value(text, &format!("process_{name}"));
+        assert!(value.is_some_and(|value| plausible.contains(&value)), "{name}: {value:?}");
+    }
+}
+
 #[test]
 fn processes_export_exactly_the_declared_metrics() {
     let cluster = Cluster::start(1);
@@ -118,11 +135,16 @@ fn processes_export_exactly_the_declared_metrics() {
     for (text, table) in [(&server, [SERVER, DNS].concat()), (&agent, [AGENT, DNS].concat())] {
         let declared_kind =
             |name: &String| table.iter().find(|metric| metric.name == name).map(|metric| kind_name(metric.kind));
-        let exported = exported_kinds(text);
+        let mut exported = exported_kinds(text);
+        exported.retain(|name, _| !name.starts_with("process_"));
+        assert_process_metrics(text);
         let undeclared: Vec<_> = exported.iter().filter(|(name, kind)| declared_kind(name) != Some(kind)).collect();
         assert!(undeclared.is_empty(), "{undeclared:?}");
         // These gauges appear only once there is something to measure.
         let conditional = [
+            "fairlead_address_owner",
+            "fairlead_address_conflict",
+            "fairlead_node_condition_failing",
             "fairlead_watch_watchers",
             "fairlead_dns_snapshot_age_seconds",
             "fairlead_certificate_expiry_timestamp_seconds",

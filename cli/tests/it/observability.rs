@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-const DASHBOARDS: [&str; 3] = ["agents.json", "cluster.json", "dns.json"];
+const DASHBOARDS: [&str; 4] = ["agents.json", "cluster.json", "dns.json", "services.json"];
 
 fn observability_dir() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("../deploy/observability")
@@ -108,6 +108,14 @@ fn every_alert_has_severity_runbook_and_test() {
         assert!(tested.contains(&name), "{name}: no rule test covers both the firing and the inactive case");
     }
     assert_eq!(anchors, used, "README.md sections must match the alerts' runbook anchors");
+}
+
+#[test]
+fn every_alarm_has_an_alert() {
+    let rules = read(&observability_dir().join("rules.yaml"));
+    for alarm in fairlead_server::runtime::alarms::ALARMS {
+        assert!(rules.contains(&format!("fairlead_alarm_in_force{{alarm=\"{alarm}\"}}")), "{alarm}");
+    }
 }
 
 #[test]
@@ -220,8 +228,8 @@ impl Prometheus {
 
 /// Substitutes dashboard variables as Grafana does when "All" is selected.
 fn expand_variables(expression: &str) -> String {
-    let variables =
-        [("$job", "fairlead"), ("$role", ".*"), ("$server", ".*"), ("$node", ".*"), ("$__rate_interval", "1m")];
+    let all = ["$role", "$server", "$node", "$namespace", "$service"].map(|variable| (variable, ".*"));
+    let variables = [&[("$job", "fairlead"), ("$__rate_interval", "1m")][..], &all[..]].concat();
     variables.iter().fold(expression.to_owned(), |text, (variable, value)| text.replace(variable, value))
 }
 
@@ -289,6 +297,10 @@ fn prometheus_scrapes_cluster_and_evaluates_every_expression() {
         "ARP and NDP packets",
         "Address errors",
         "Address takeovers",
+        "Address owners",
+        "Address moves per hour",
+        "Address conflicts",
+        "Failing node conditions",
         "Host checks",
         "Lease expiries",
     ];

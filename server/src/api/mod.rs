@@ -26,7 +26,7 @@ pub mod member_headers;
 pub mod members;
 mod network;
 pub mod objects;
-mod pod_network_faults;
+pub(crate) mod pod_network_faults;
 mod pool_status;
 mod revocations;
 mod role_bindings;

@@ -27,7 +27,7 @@ fn evidence(condition: &HostCondition) -> Option<Evidence> {
 }
 
 /// Returns a node's host conditions. One that only observes another node's fault says so, and does not fail.
-pub(super) fn conditions_of(state: &State, node: &str) -> Vec<HostCondition> {
+pub(crate) fn conditions_of(state: &State, node: &str) -> Vec<HostCondition> {
     let reported = |name: &str| state.node(name).map(host::stored_report).unwrap_or_default().conditions;
     let of_live_node = |name: &str| if state.is_live(name) { reported(name) } else { Vec::new() };
     reported(node).into_iter().map(|condition| excuse(condition, of_live_node)).collect()

@@ -16,6 +16,7 @@ use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::serve::Listener as _;
 use axum::{Extension, Router};
+use fairlead_proto::simulation::spawn_blocking;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
@@ -72,10 +73,12 @@ pub fn health(consensus: Consensus) -> Router {
 /// Returns the router for `/metrics`, which requires a client certificate.
 pub fn metrics(render: runtime::metrics::RenderMetrics) -> Router {
     let handler = move |Extension(caller): Extension<Caller>| async move {
-        match reject_anonymous(&caller) {
-            Some(rejection) => rejection.into_response(),
-            None => render().into_response(),
+        if let Some(rejection) = reject_anonymous(&caller) {
+            return rejection.into_response();
         }
+        // Rendering visits every Service, so it runs off the async worker threads.
+        let rendered = spawn_blocking(move || render()).await;
+        rendered.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR).into_response()
     };
     Router::new().route("/metrics", get(handler))
 }

@@ -36,6 +36,7 @@ use crate::kube::RestApi;
 use crate::maintenance::quota::QuotaGate;
 use crate::maintenance::{backups, quota};
 use crate::metrics;
+use crate::object_metrics::ObjectMetrics;
 use crate::raft::proposer::Proposer;
 use crate::raft::{Advertising, Consensus};
 use crate::runtime::metrics::RenderMetrics;
@@ -50,6 +51,7 @@ use crate::transport::grpc;
 use crate::transport::listener::revocable_connections;
 use crate::transport::trace_layer::TraceLayer;
 use fairlead_proto::MAX_MESSAGE_BYTES;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::v1::{
     access_server::AccessServer, bootstrap_server::BootstrapServer, cluster_server::ClusterServer,
@@ -309,9 +311,10 @@ fn metrics_renderer(
 ) -> RenderMetrics {
     let (render, consensus, nodes) = (config.render_metrics.clone(), consensus.clone(), nodes.clone());
     let (limits, certificates) = (config.limits, tls_context.certificates.clone());
+    let objects = std::sync::Mutex::new(ObjectMetrics::default());
     Arc::new(move || {
         metrics::update_gauges(&consensus, &nodes, limits, certificates.as_deref());
-        render()
+        render() + &objects.locked().render(&consensus.local_snapshot().state)
     })
 }
 
