@@ -46,6 +46,38 @@ mishap_leader() {
   held "the cluster does not depend on the host that created it"
 }
 
+has_no_lease() { [ "$(on flh2 fairlead get node "$1" --no-headers | awk '{print $2}')" = NotReady ]; }
+
+mishap_server_off() {
+  local token
+  step "a host changes while the first of three servers is off"
+  provide flh4 package
+  succeeds flh4 "$(on flh1 fairlead token create --print-join-command)"
+  succeeds flh4 'fairlead expose port 8080 --name fourth --port 80'
+  token=$(on flh1 fairlead token create --role server --print-join-command | awk '{print $NF}')
+  $hosts cut flh1
+  within 30 "the others have no leader" voters_are_on flh2 "flh2 flh3"
+  refuses flh2 'fairlead join --role agent' "quorum"
+  succeeds flh4 "fairlead join --role server $token"
+  voters_are_on flh2 "flh2 flh3 flh4" || fail "flh4 did not become a voter"
+  succeeds flh4 'fairlead expose port 8080 --name fourth --port 81'
+  succeeds flh4 'fairlead join --role agent'
+  voters_are_on flh2 "flh2 flh3" || fail "flh4 is still a voter"
+  succeeds flh2 'fairlead cert revoke node:flh4'
+  within 90 "the revoked node keeps its lease" has_no_lease flh4
+  succeeds flh4 '! fairlead check'
+  said revoked
+  succeeds flh4 "$(on flh2 fairlead token create --print-join-command)"
+  within 30 "the first port is lost" serves flh2 http://fourth/ flh4
+  serves flh2 http://fourth:81/ flh4 || fail "the second port is lost"
+  leaves flh4
+  withdraw flh4
+  succeeds flh2 'fairlead delete service fourth --ignore-not-found'
+  boot_host flh1
+  within 60 "flh1 does not return" voters_are_on flh2 "$three"
+  held "it is promoted and demoted, gets a second port and a new certificate, and keeps its exposure"
+}
+
 mishap_wipe() {
   step "a server is wiped and joins again"
   on flh2 'fairlead dns uninstall && systemctl disable -q --now fairlead-agent fairlead-server && fairlead agent cleanup
@@ -137,6 +169,6 @@ phase_mishaps() {
   provide flh1 lone
   provide flh2 package
   provide flh3 linked
-  for mishap in environment leader wipe power disk rotation ipv6; do "mishap_$mishap"; done
+  for mishap in environment leader server_off wipe power disk rotation ipv6; do "mishap_$mishap"; done
   withdraw flh1 flh2 flh3
 }
