@@ -33,6 +33,8 @@ class HostCase(Case):
         super().__init__(mode, short, in_vm, timeout)
         self.cluster = None
         self.agents = {}
+        # How long `expect_traffic` waits for the answers to one round of requests.
+        self.answer_seconds = ANSWER_SECONDS
         # Flows that are not Service traffic, with their outcome before the agent started.
         self.unrelated = {}
         # Service paths that must keep working after the agents stop.
@@ -141,7 +143,7 @@ class HostCase(Case):
         failed = []
         rounds = 1 if unsettled else 3 if self.short or self.in_vm else 10
         for _ in range(rounds):
-            for flow, outcome in send(paths, 2 if unsettled or self.failures else ANSWER_SECONDS).items():
+            for flow, outcome in send(paths, 2 if unsettled or self.failures else self.answer_seconds).items():
                 self.requests += 1
                 if not flow.accepts(outcome):
                     self.failed_requests += 1

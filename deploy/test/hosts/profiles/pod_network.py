@@ -25,6 +25,7 @@ from deploy.test.hosts.profiles.links import NETFILTER_SYSCTLS, balance, create_
 from deploy.test.hosts.traffic import flows, send, serve
 
 VXLAN_PORT = 7472
+EMULATED_ANSWER_SECONDS = 90
 
 
 def only_emulated(mode):
@@ -35,6 +36,7 @@ def start(case, make_engine, *flags, firewall=None, forwarding=True):
     if case.in_vm:
         # The emulated processor stalls for seconds.
         os.environ["FAIRLEAD_ELECTION_TIMEOUT"] = "5s"
+        case.answer_seconds = EMULATED_ANSWER_SECONDS
     case.build(forwarding=forwarding)
     node_dns.serve_upstream(case.lan, INTERNET[4])
     case.set_resolvers(INTERNET[4])
