@@ -162,7 +162,7 @@ bench-failover: ## benchmark failover and database switchovers against HAProxy a
 	@$(MODULE) deploy.bench.failover $(FAIRLEAD) $(ARGS)
 
 bench-pods: ## benchmark the pod network against hand-made routes and Swarm's overlay (needs root; PROFILE=dev builds faster)
-	@$(PREPARE) build run host-profiles bench-pods
+	@$(PREPARE) build run host-profiles qemu bench-pods
 	@$(BUILD) $(PROFILE)
 	@$(MODULE) deploy.test.hosts.bench_pods $(PROGRAM) --modes $(or $(MODES),nftables) --jobs 1
 
