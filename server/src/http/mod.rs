@@ -20,6 +20,7 @@ use fairlead_proto::simulation::spawn_blocking;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto;
 use hyper_util::service::TowerToHyperService;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
@@ -72,12 +73,20 @@ pub fn health(consensus: Consensus) -> Router {
 
 /// Returns the router for `/metrics`, which requires a client certificate.
 pub fn metrics(render: runtime::metrics::RenderMetrics) -> Router {
+    let turns = Arc::new(tokio::sync::Mutex::new(()));
     let handler = move |Extension(caller): Extension<Caller>| async move {
         if let Some(rejection) = reject_anonymous(&caller) {
             return rejection.into_response();
         }
-        // Rendering visits every Service, so it runs off the async worker threads.
-        let rendered = spawn_blocking(move || render()).await;
+        // Rendering visits every Service, so it runs off the async worker threads. It goes on if the client has gone, so
+        // requests wait here for their turn, where they can still be cancelled.
+        let turn = turns.lock_owned().await;
+        let render_in_turn = move || {
+            let text = render();
+            drop(turn);
+            text
+        };
+        let rendered = spawn_blocking(render_in_turn).await;
         rendered.map_err(|_| StatusCode::INTERNAL_SERVER_ERROR).into_response()
     };
     Router::new().route("/metrics", get(handler))
