@@ -196,7 +196,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: The other servers do not use the peer address that {{ $labels.node }} advertises.
-      description: '`fairlead status` shows both addresses.'
+      description: '`fairlead status` shows the reason.'
       runbook: deploy/observability/README.md#fairleadserveraddressunused
   - alert: FairleadServerRolledBack
     expr: fairlead_alarm_in_force{alarm="rollback"} == 1
@@ -416,7 +416,9 @@ groups:
   # A server without a leader may have an outdated state. A Service that has had no backends for an hour counts as unused.
   - alert: FairleadServiceWithoutEndpoints
     expr: >-
-      max by (job, namespace, service) (fairlead_service_endpoints{state="ready"} and on (job, node) fairlead_raft_has_leader == 1) == 0
+      max by (job, namespace, service) (
+        fairlead_service_endpoints{state="ready"} and on (job, node) fairlead_raft_has_leader == 1
+      ) == 0
       and on (job, namespace, service) max_over_time(fairlead_service_endpoints[1h]) > 0
     for: 3m
     labels: {severity: critical}

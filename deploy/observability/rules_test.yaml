@@ -881,7 +881,7 @@ tests:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", alarm: "address", severity: "warning"}
       exp_annotations:
         summary: "The other servers do not use the peer address that n1 advertises."
-        description: "`fairlead status` shows both addresses."
+        description: "`fairlead status` shows the reason."
         runbook: deploy/observability/README.md#fairleadserveraddressunused
 - name: FairleadServerRolledBack
   interval: 1m

@@ -65,7 +65,8 @@ engine_podman() {
 
 # Follows the section "Rootless Podman" of docs/workloads.md.
 engine_rootless() {
-  local socket=/run/user/$alice_id/podman/podman.sock as_alice="systemd-run --user --machine alice@ --quiet --wait --pipe -p KillMode=none"
+  local socket=/run/user/$alice_id/podman/podman.sock
+  local as_alice="systemd-run --user --machine alice@ --quiet --wait --pipe -p KillMode=none"
   step "rootless podman"
   succeeds flh2 "useradd --create-home --uid $alice_id alice && loginctl enable-linger alice && systemctl start user@$alice_id"
   succeeds flh2 'systemctl --user --machine alice@ enable --now podman.socket'

@@ -125,7 +125,8 @@ impl Neighbor {
         if self.unanswered == 0 {
             self.silent_since = now;
         }
-        self.previously_probed_at = self.probed_at.replace(now).unwrap_or(now);
+        self.previously_probed_at = self.probed_at.unwrap_or(now);
+        self.probed_at = Some(now);
         self.unanswered = self.unanswered.saturating_add(1);
 
         let is_paused = self.silence(now) > RESOLVE_PAUSE && now < self.resolved_at + RESOLVE_PAUSE;
