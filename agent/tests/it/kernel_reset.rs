@@ -10,8 +10,9 @@ use crate::common::{endpoint, guest_kernel, service, uninterrupted};
 use fairlead_agent::Mode;
 use fairlead_proto::model::annotations::CLOSE_ON_UNREADY;
 use fairlead_proto::v1::{Endpoint, ServiceItem};
+use socket2::{Domain, Socket, Type};
 use std::io::{ErrorKind, Read as _, Write as _};
-use std::net::TcpStream;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -25,6 +26,9 @@ const CLIENTS: [(&str, &str); 7] = [
     ("out", "192.0.2.1:30081"),
     ("out", "198.51.100.7:81"),
 ];
+/// The port of the first client. Each has its own, because IPVS cannot tell two connections from one address and port
+/// apart if they lead to the same endpoint, and a kernel may choose the same port for different destinations.
+const FIRST_CLIENT_PORT: u16 = 20_000;
 /// Longer than the agent's first two scans take.
 const SCANS: Duration = Duration::from_millis(500);
 
@@ -56,18 +60,28 @@ fn database(pods: [Pod; 2]) -> (ServiceItem, Vec<Endpoint>) {
     (item, endpoints.collect())
 }
 
-/// One connection of each of the [`CLIENTS`].
+fn connect_from_port(port: u16, to: SocketAddr) -> std::io::Result<TcpStream> {
+    let any: IpAddr = if to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let socket = Socket::new(Domain::for_address(to), Type::STREAM, None)?;
+    socket.set_reuse_address(true)?;
+    socket.bind(&SocketAddr::new(any, port).into())?;
+    socket.connect_timeout(&to.into(), PATIENCE)?;
+    Ok(socket.into())
+}
+
+/// One connection of each of the [`CLIENTS`]. Every pool uses the same ports, so it meets whatever the kernel has kept of
+/// the previous one.
 struct Pool(Vec<TcpStream>);
 
 impl Pool {
     fn connect(net: &Net) -> Self {
-        let connect = |(from, to): (&str, &str)| {
-            let connected = net.inside(from, || TcpStream::connect_timeout(&to.parse().unwrap(), PATIENCE));
+        let connect = |(port, (from, to)): (u16, (&str, &str))| {
+            let connected = net.inside(from, || connect_from_port(port, to.parse().unwrap()));
             let stream = connected.unwrap_or_else(|error| panic!("{from} to {to}: {error}"));
             stream.set_read_timeout(Some(PATIENCE)).unwrap();
             stream
         };
-        let pool = Self(CLIENTS.map(connect).into());
+        let pool = Self((FIRST_CLIENT_PORT..).zip(CLIENTS).map(connect).collect());
         pool.assert_open("new");
         pool
     }
