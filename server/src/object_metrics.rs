@@ -1,16 +1,14 @@
 //! Renders the metrics that have a series for each Service, LoadBalancer address or node. Pure.
 //!
-//! They are derived from the state at each scrape and bypass the metrics recorder, which would keep the series of a
-//! deleted object for ever.
+//! They are derived from the state at each scrape.
 
 use crate::api::pod_network_faults::conditions_of;
 use crate::machine::State;
 use crate::metrics::METRICS;
-use fairlead_proto::metric::MetricKind;
+use fairlead_proto::metric::Samples;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{AddressAssignment, Endpoint, HostConditionState, Kind, Service};
 use std::collections::BTreeMap;
-use std::fmt::Write as _;
 
 /// What one scrape remembers for the next.
 #[derive(Default)]
@@ -42,39 +40,9 @@ impl Moves {
     }
 }
 
-/// The samples of one metric, in Prometheus' text format.
-struct Family {
-    name: &'static str,
-    samples: String,
-}
-
-impl Family {
-    fn new(name: &'static str) -> Self {
-        Self { name, samples: String::new() }
-    }
-
-    fn add(&mut self, labels: &[(&str, &str)], value: usize) {
-        let labels: Vec<String> = labels.iter().map(|(key, value)| format!("{key}=\"{}\"", escape(value))).collect();
-        // Writing to a string cannot fail.
-        let _ = writeln!(self.samples, "{}{{{}}} {value}", self.name, labels.join(","));
-    }
-
-    fn render(self) -> String {
-        let Self { name, samples } = self;
-        let described = METRICS.iter().find(|metric| metric.name == name);
-        let Some(metric) = described.filter(|_| !samples.is_empty()) else { return String::new() };
-        let kind = if metric.kind == MetricKind::Counter { "counter" } else { "gauge" };
-        format!("# HELP {name} {}\n# TYPE {name} {kind}\n{samples}\n", metric.help)
-    }
-}
-
-fn escape(value: &str) -> String {
-    value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n")
-}
-
 impl ObjectMetrics {
     pub(crate) fn render(&mut self, state: &State) -> String {
-        let mut endpoints = Family::new("fairlead_service_endpoints");
+        let mut endpoints = Samples::new("fairlead_service_endpoints");
         // Services can share an address.
         let mut assignments = BTreeMap::new();
         for object in state.list(Kind::Service, "") {
@@ -83,13 +51,13 @@ impl ObjectMetrics {
             assignments
                 .extend(service.assignments.iter().map(|assignment| (assignment.ip.clone(), assignment.clone())));
         }
-        endpoints.render() + &self.render_addresses(&assignments) + &render_conditions(state)
+        endpoints.render(METRICS) + &self.render_addresses(&assignments) + &render_conditions(state)
     }
 
     fn render_addresses(&mut self, assignments: &BTreeMap<String, AddressAssignment>) -> String {
-        let mut owners = Family::new("fairlead_address_owner");
-        let mut conflicts = Family::new("fairlead_address_conflict");
-        let mut moves = Family::new("fairlead_address_moves_total");
+        let mut owners = Samples::new("fairlead_address_owner");
+        let mut conflicts = Samples::new("fairlead_address_conflict");
+        let mut moves = Samples::new("fairlead_address_moves_total");
         self.moves.retain(|address, _| assignments.contains_key(address));
         for (address, assignment) in assignments {
             let label = ("address", address.as_str());
@@ -104,11 +72,11 @@ impl ObjectMetrics {
             *known = known.advance(assignment);
             moves.add(&[label], known.count);
         }
-        owners.render() + &conflicts.render() + &moves.render()
+        owners.render(METRICS) + &conflicts.render(METRICS) + &moves.render(METRICS)
     }
 }
 
-fn count_endpoints(state: &State, service: &Service, family: &mut Family) {
+fn count_endpoints(state: &State, service: &Service, samples: &mut Samples) {
     let (Some(metadata), Some(spec)) = (&service.metadata, &service.spec) else { return };
     if spec.is_external_name() {
         return;
@@ -120,13 +88,13 @@ fn count_endpoints(state: &State, service: &Service, family: &mut Family) {
     let ready = endpoints.iter().filter(|endpoint| endpoint.ready).count();
     let unready = endpoints.iter().filter(|endpoint| !endpoint.ready && !endpoint.terminating).count();
     for (condition, count) in [("ready", ready), ("unready", unready)] {
-        family.add(&[("namespace", namespace), ("service", name), ("state", condition)], count);
+        samples.add(&[("namespace", namespace), ("service", name), ("state", condition)], count);
     }
 }
 
 /// The last report of a node without a live lease is stale, and is left out.
 fn render_conditions(state: &State) -> String {
-    let mut family = Family::new("fairlead_node_condition_failing");
+    let mut samples = Samples::new("fairlead_node_condition_failing");
     for lease in state.leases().filter(|lease| !lease.expired) {
         // A scrape must not have a series twice, whatever an agent has reported.
         let mut failing = BTreeMap::new();
@@ -136,10 +104,10 @@ fn render_conditions(state: &State) -> String {
         }
         for (condition, _) in failing.iter().filter(|(_, is_failing)| **is_failing) {
             // Prometheus' own label `node` names the server that was scraped.
-            family.add(&[("node_name", &lease.node), ("condition", condition)], 1);
+            samples.add(&[("node_name", &lease.node), ("condition", condition)], 1);
         }
     }
-    family.render()
+    samples.render(METRICS)
 }
 
 #[cfg(test)]
@@ -188,10 +156,5 @@ mod tests {
         ];
         assert_eq!(samples(&render(lost.clone())), expected);
         assert_eq!(samples(&render(lost)), expected);
-    }
-
-    #[test]
-    fn label_values_stay_text() {
-        assert_eq!(escape("a\"} 1\nb\\"), r#"a\"} 1\nb\\"#);
     }
 }

@@ -62,7 +62,7 @@ fn recorded_metrics_match_metric_tables() {
     }
     let mut recorded = BTreeSet::new();
     for text in &texts {
-        for call in ["metrics::counter!(", "metrics::gauge!(", "metrics::histogram!(", "= Family::new("] {
+        for call in ["metrics::counter!(", "metrics::gauge!(", "metrics::histogram!(", "= Samples::new("] {
             for rest in text.split(call).skip(1) {
                 recorded.extend(rest.trim_start().strip_prefix('"').and_then(|rest| rest.split('"').next()));
             }
