@@ -19,6 +19,10 @@ use tokio::net::TcpStream;
 const FIRST_POLL: Duration = Duration::from_millis(1);
 const MAX_POLL_INTERVAL: Duration = Duration::from_millis(16);
 
+/// The TTL or hop limit with which Fairlead sends its probes, so that nodes do not count them as clients' connections.
+/// Operating systems start at 64, 128 or 255, and no path is long enough to bring those near this value.
+pub const PROBE_HOP_LIMIT: u8 = 200;
+
 /// The position of the flags in a TCP header, at which a TCP socket's filter begins to read.
 const FLAGS_OFFSET: u32 = 13;
 const SYN_FLAG: u32 = 0x02;
@@ -51,6 +55,17 @@ pub async fn probe(endpoint: SocketAddr) -> io::Result<()> {
     Handshake::start(endpoint)?.answer().await
 }
 
+/// Makes `socket` send its packets to `peer` with the [`PROBE_HOP_LIMIT`].
+///
+/// # Errors
+/// The socket is not of the peer's family.
+pub fn mark_as_probe(socket: &Socket, peer: SocketAddr) -> io::Result<()> {
+    match peer {
+        SocketAddr::V4(_) => socket.set_ttl_v4(PROBE_HOP_LIMIT.into()),
+        SocketAddr::V6(_) => socket.set_unicast_hops_v6(PROBE_HOP_LIMIT.into()),
+    }
+}
+
 /// A [`probe`] in two steps, for a caller that needs its source address.
 #[derive(Debug)]
 pub struct Handshake {
@@ -67,6 +82,7 @@ impl Handshake {
     pub fn start(endpoint: SocketAddr) -> io::Result<Self> {
         let socket = Socket::new(Domain::for_address(endpoint), Type::STREAM.nonblocking(), None)?;
         socket.attach_filter(&DISCARD_SYN)?;
+        mark_as_probe(&socket, endpoint)?;
         match socket.connect(&endpoint.into()) {
             Err(error) if error.raw_os_error() != Some(libc::EINPROGRESS) => return Err(error),
             Ok(()) | Err(_) => {}

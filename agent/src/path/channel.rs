@@ -4,6 +4,7 @@ use super::segment::{self, Flow, Layout, Reply};
 use super::target::EthernetSegment;
 use super::wire::{BURST_MASK, Received, Subscription, Topic, Wire};
 use crate::packet::Mac;
+use fairlead_proto::half_open::mark_as_probe;
 use nix::errno::Errno;
 use rustix::net::sockopt::{ip_mtu, ipv6_mtu};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
@@ -42,6 +43,7 @@ impl Stack {
         // Without a filter, the socket would get a copy of every segment of the host's real connections.
         let layout = if destination.is_ipv4() { Layout::Ipv4 } else { Layout::Tcp };
         socket.attach_filter(&segment::reply_filter(layout, sequence, BURST_MASK))?;
+        mark_as_probe(&socket, address)?;
         // Connecting sends nothing. It looks up the route, and with it the source address.
         match socket.connect(&address.into()) {
             Ok(()) => {}

@@ -6,10 +6,9 @@ use crate::packet::bpf::{self, Filter, Verdict};
 use crate::packet::ethernet::{self, ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame};
 use crate::packet::ip::{self, TCP};
 use crate::packet::tcp::{self, ACK, PROBE_WINDOW, RST, SYN};
+use fairlead_proto::half_open::PROBE_HOP_LIMIT;
 use std::net::{IpAddr, SocketAddr};
 
-/// Linux's default, so that a probe gets as far as a client's packet.
-const HOP_LIMIT: u8 = 64;
 /// Some firewalls drop a SYN that names no maximum segment size. This one fits the least MTU of IPv6.
 const MAX_SEGMENT_SIZE: u16 = 1_220;
 
@@ -91,7 +90,7 @@ impl Flow {
             source: self.source.ip(),
             destination: self.destination.ip(),
             protocol: TCP,
-            hop_limit: HOP_LIMIT,
+            hop_limit: PROBE_HOP_LIMIT,
         };
         let frame = Frame {
             destination: next_hop,

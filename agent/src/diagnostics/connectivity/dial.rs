@@ -7,7 +7,7 @@ use crate::diagnostics::connectivity::dns::{self, Kind, Reply};
 use crate::diagnostics::connectivity::plan::{AFFINITY_CONNECTIONS, Attempt, Observation, Outcome, Responder, Task};
 use crate::kernel::linux::{EventLoop, FlowTuple, in_namespace, lookup_reply_sources};
 use crate::plan::service::Protocol;
-use fairlead_proto::half_open::Handshake;
+use fairlead_proto::half_open::{Handshake, mark_as_probe};
 use futures::stream::{self, StreamExt as _};
 use socket2::{Domain, Socket, Type};
 use std::io::{self, ErrorKind};
@@ -158,6 +158,7 @@ fn outcome_from_error(error: &io::Error) -> Outcome {
 /// Connects a UDP socket and returns its local address, which the conntrack lookup needs.
 fn connect_udp(socket: &Socket, to: SocketAddr) -> io::Result<SocketAddr> {
     socket.set_nonblocking(true)?;
+    mark_as_probe(socket, to)?;
     socket.connect(&to.into())?;
     socket.local_addr()?.as_socket().ok_or_else(|| io::Error::other("the socket has no local IP address"))
 }
