@@ -2,6 +2,7 @@
 
 use crate::reconcile::status::AgentStatus;
 use crate::shutdown::StopHandle;
+use crate::traffic::TrafficHandle;
 use crate::workload::Settings;
 use fairlead_proto::token::JoinToken;
 use ipnet::IpNet;
@@ -175,6 +176,8 @@ pub struct RunOptions {
     pub node_interface: Option<String>,
     /// Stops the agent after it has handed its traffic over to other nodes.
     pub stop: StopHandle,
+    /// Gives the metrics of the connections to Services, once the agent runs.
+    pub traffic: TrafficHandle,
 }
 
 impl Default for RunOptions {
@@ -192,6 +195,7 @@ impl Default for RunOptions {
             wireguard_keepalive_seconds: 0,
             node_interface: None,
             stop: StopHandle::default(),
+            traffic: TrafficHandle::default(),
         }
     }
 }

@@ -5,7 +5,7 @@
 //!
 //! For fast failover, [`outlier`] ejects failing endpoints, [`host_monitor`] detects dead hosts, [`announce`] attracts
 //! the traffic of LoadBalancer addresses, and [`shutdown`] hands it over. They reach the servers through [`server_link`].
-//! `path` tests Services with real packets.
+//! `path` tests Services with real packets, and `traffic` counts their clients' connections.
 //!
 //! Invariant: losing the servers, or stopping or restarting the agent, removes no rule.
 
@@ -39,6 +39,7 @@ pub mod server_link;
 pub mod shutdown;
 pub mod sync;
 mod timer;
+mod traffic;
 pub mod view;
 pub mod workload;
 
@@ -48,6 +49,7 @@ pub use fairlead_agent_plan as plan;
 pub use pod_network::{EngineSettings, forget_engine_network, remove_unused_bridges};
 pub use run::modes::{clean, resolve as resolve_mode};
 pub use run::{cleanup, run, run_dns_standby, run_with};
+pub use traffic::TrafficHandle;
 
 #[cfg(not(without_compat))]
 #[doc(hidden)]

@@ -62,6 +62,17 @@ pub const METRICS: &[Metric] = &[
         "fairlead_agent_outlier_active_checks",
         "1 if handshakes cannot be observed, so endpoints are checked actively.",
     ),
+    labelled_counter("fairlead_service_connections_total", "New connections and flows, by Service port."),
+    labelled_counter(
+        "fairlead_service_connection_failures_total",
+        "Connections that were refused or got no answer, by Service port and reason.",
+    ),
+    labelled_counter("fairlead_endpoint_connections_total", "New connections and flows, by Service port and endpoint."),
+    labelled_counter(
+        "fairlead_endpoint_connection_failures_total",
+        "Connections that were refused or got no answer, by Service port and endpoint.",
+    ),
+    gauge("fairlead_agent_connections_uncounted", "1 if this node counts no connections, or not all of them."),
 ];
 
 /// Returns the current Unix time in seconds, for timestamp metrics.

@@ -9,6 +9,7 @@ use crate::runtime::time::now_ms;
 use crate::sync::node_progress::ProgressTable;
 use crate::sync::paths::{self, Ring};
 use crate::sync::session::Sessions;
+use crate::sync::stream_registry::DATAPLANE_TIMEOUT;
 use fairlead_proto::internal::v1::{
     BoardRequest, BoardResponse, DriftResponse, MemberStatusRequest, NodeReport, ReportNodesRequest,
     ReportNodesResponse,
@@ -26,6 +27,8 @@ use tokio_util::sync::CancellationToken;
 const FULL_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 /// Minimum interval between reports, so that many acknowledgements are batched into one.
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(2);
+/// Timeout for a node's traffic figures. It is short, so that a node that hangs does not hold up a live view.
+const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a status request to another member.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a request to the leader, besides the round trip.
@@ -348,11 +351,17 @@ pub async fn local_dataplane(sessions: &Sessions, request: &DataplaneRequest) ->
                 .map(|(query, ring)| PathQuery { services: query.services.clone(), peers: ring.peers_of(&node) }),
             path_report: None,
             outside_dns: request.outside_dns,
+            traffic: request.traffic.clone(),
         };
-        let response = sessions.links.query_dataplane(&node, query).await;
-        NodeDataplane { node, answer: response }
+        let response = tokio::time::timeout(node_timeout(request), sessions.links.query_dataplane(&node, query)).await;
+        NodeDataplane { node, answer: response.ok().flatten() }
     });
     futures::future::join_all(requests).await
+}
+
+/// Returns how long a server waits for a node's answer to `request`.
+pub(crate) fn node_timeout(request: &DataplaneRequest) -> Duration {
+    if request.traffic.is_some() { TRAFFIC_TIMEOUT } else { DATAPLANE_TIMEOUT }
 }
 
 /// A server's advertised addresses, as `host:port`. An address is empty if it is unknown or unreachable from other

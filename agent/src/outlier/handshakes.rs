@@ -14,6 +14,9 @@
 //! The node's own clients still get their answers if it drops only forwarded ones. A SYN-ACK for another host therefore
 //! adds its endpoint to `unforwarded` on arrival, unless one has just been `forwarded`, and removes it when it leaves.
 //!
+//! The table also has the sets and chains of [`crate::traffic`]. In a table of their own, they would add two base chains
+//! that every packet of the host has to pass.
+//!
 //! Invariant: the table changes no packet and no verdict.
 
 use crate::failover_timers::ejection::UNANSWERED_TIMEOUT;
@@ -26,8 +29,10 @@ use crate::packet::tcp::PROBE_WINDOW;
 use crate::plan::Family;
 use crate::plan::host::OUTLIER_TABLE;
 use crate::plan::nftables::set::family_name;
+use crate::traffic::{CounterTables, Installation, Scope, counting_rules};
 use std::net::SocketAddr;
-use std::time::Duration;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 /// How long SYNs are ignored after a SYN-ACK.
 const ANSWERED_TIMEOUT: Duration = Duration::from_millis(50);
@@ -38,6 +43,10 @@ const MAX_ANSWERED: u32 = 65_535;
 const AFTER_DESTINATION_NAT: i32 = -80;
 /// The same for IPVS, which selects it late in the input and output hooks.
 const AFTER_IPVS: i32 = 110;
+/// A priority of the postrouting hook at which a packet still has its client's address.
+const BEFORE_SOURCE_NAT: i32 = 90;
+/// The pause before counters are tried again on a host that has rejected them.
+const COUNTERS_RETRY_DELAY: Duration = Duration::from_secs(120);
 /// A priority that is later than those of firewalls.
 const AFTER_FIREWALLS: i32 = 30_000;
 
@@ -60,25 +69,51 @@ const ANSWERED: TimedSet = TimedSet { name: "answered", size: MAX_ANSWERED, time
 /// The table of one family, in the network namespace of the calling thread.
 pub(super) struct HandshakeTable {
     family: Family,
-    content: Table,
+    is_ipvs: bool,
     keeper: TableKeeper,
+    counters: CounterTables,
+    /// The table with counters, and the scope that it was planned for.
+    planned: Option<(Arc<Scope>, Table)>,
+    /// Until this time, the table is installed without the counters.
+    retry_counters_at: Option<Instant>,
     /// `None` while the table is not installed.
     socket: Option<NftSocket>,
 }
 
 impl HandshakeTable {
-    pub fn new(inventory: &Inventory, family: Family, is_ipvs: bool) -> Self {
+    pub fn new(inventory: &Inventory, counters: CounterTables, family: Family, is_ipvs: bool) -> Self {
         let keeper = TableKeeper::new(inventory, family.into(), OUTLIER_TABLE);
-        Self { family, content: plan(family, is_ipvs), keeper, socket: None }
+        Self { family, is_ipvs, keeper, counters, planned: None, retry_counters_at: None, socket: None }
     }
 
     /// Installs or repairs the table.
     pub fn sync(&mut self) -> Result<(), KernelError> {
         let socket = self.socket.take();
-        self.keeper.sync(Some(&self.content))?;
+        if !self.sync_with_counters() {
+            // Failover must not depend on what the counters need from the kernel and from `nft`.
+            self.keeper.sync(Some(&plan(self.family, self.is_ipvs, None)))?;
+            self.retry_counters_at.get_or_insert_with(|| Instant::now() + COUNTERS_RETRY_DELAY);
+        }
         let socket = socket.map_or_else(NftSocket::open, Ok);
         self.socket = Some(socket.map_err(|source| KernelError::Netlink { what: OUTLIER_TABLE.into(), source })?);
         Ok(())
+    }
+
+    /// Returns whether the table is installed with its counters.
+    fn sync_with_counters(&mut self) -> bool {
+        if self.retry_counters_at.is_some_and(|due| Instant::now() < due) {
+            return false;
+        }
+        self.retry_counters_at = None;
+        self.counters.install(self.family, |scope| {
+            self.planned.take_if(|(planned_for, _)| !Arc::ptr_eq(planned_for, scope));
+            let (_, table) =
+                self.planned.get_or_insert_with(|| (scope.clone(), plan(self.family, self.is_ipvs, Some(scope))));
+            match self.keeper.sync(Some(table)) {
+                Ok(()) => Installation::Counting { since: self.keeper.replaced_at() },
+                Err(error) => Installation::Failed(error.to_string()),
+            }
+        })
     }
 
     pub fn is_installed(&self) -> bool {
@@ -90,28 +125,29 @@ impl HandshakeTable {
     /// If the table cannot be read, it has none, and counts as not installed until the next [`Self::sync`].
     pub fn read(&mut self, set: TimedSet) -> Vec<(SocketAddr, Duration)> {
         let Some(socket) = &mut self.socket else { return Vec::new() };
-        let Ok(elements) = socket.dump_expiring(self.family, OUTLIER_TABLE, set.name) else {
+        let mut endpoints = Vec::new();
+        let dumped = socket.visit_expiring(self.family, OUTLIER_TABLE, set.name, |element| {
+            let age = set.timeout.saturating_sub(element.remaining_lifetime);
+            endpoints.extend(parse_key(element.key).map(|endpoint| (endpoint, age)));
+        });
+        if dumped.is_err() {
             // A firewall has probably flushed the ruleset. If the cause persists, the next installation reports it.
             self.socket = None;
             return Vec::new();
-        };
-        let mut endpoints = Vec::new();
-        for (key, remaining_lifetime) in elements {
-            let age = set.timeout.saturating_sub(remaining_lifetime);
-            endpoints.extend(parse_key(&key).map(|endpoint| (endpoint, age)));
         }
         endpoints
     }
 }
 
-fn plan(family: Family, is_ipvs: bool) -> Table {
+/// Returns the table. Without a `scope`, it does not count connections.
+fn plan(family: Family, is_ipvs: bool, scope: Option<&Scope>) -> Table {
     let address_type = if family == Family::V4 { "ipv4_addr" } else { "ipv6_addr" };
     let declare = |TimedSet { name, size, timeout }| {
         let milliseconds = timeout.as_millis();
         let key = format!("type {address_type} . inet_service;");
         Set::dynamic(name, &format!("{key} size {size}; flags dynamic,timeout; timeout {milliseconds}ms;"))
     };
-    let sets = [UNANSWERED, RETRIED, ANSWERED, USED, UNFORWARDED, FORWARDED].map(declare).into();
+    let mut sets = Vec::from([UNANSWERED, RETRIED, ANSWERED, USED, UNFORWARDED, FORWARDED].map(declare));
 
     // Conntrack knows the endpoint in both directions, whether or not the packet has been translated yet.
     let endpoint = format!("ct reply {} saddr . ct reply proto-src", family_name(family));
@@ -139,12 +175,25 @@ fn plan(family: Family, is_ipvs: bool) -> Table {
         TableChain::regular("handshake", classify),
     ];
 
-    // Every packet passes this match, so the cheapest test comes first. A connection is assured after its handshake.
-    let is_handshake = format!("ct status & assured != assured tcp flags & syn == syn {}", match_service_flow());
-    let hooks = if is_ipvs { ["input", "postrouting"] } else { ["prerouting", "output"] };
-    let priority = if is_ipvs { AFTER_IPVS } else { AFTER_DESTINATION_NAT };
-    for hook in hooks {
-        let rules = vec![format!("{is_handshake} jump handshake")];
+    let is_handshake = format!("tcp flags & syn == syn {}", match_service_flow());
+    let mut opening = vec![format!("{is_handshake} jump handshake")];
+    if let Some(scope) = scope {
+        let counting = counting_rules(family, is_ipvs, scope);
+        opening.extend(counting.entry);
+        sets.extend(counting.sets);
+        chains.extend(counting.chains);
+    }
+    chains.push(TableChain::regular("opening", opening));
+
+    // Every packet passes this match, and nearly all leave at it. A connection is assured after its handshake.
+    let is_opening = "ct status & assured != assured";
+    let hooks = if is_ipvs {
+        [("input", AFTER_IPVS), ("postrouting", BEFORE_SOURCE_NAT)]
+    } else {
+        [("prerouting", AFTER_DESTINATION_NAT), ("output", AFTER_DESTINATION_NAT)]
+    };
+    for (hook, priority) in hooks {
+        let rules = vec![format!("{is_opening} goto opening")];
         chains.push(TableChain::base(hook, &format!("filter hook {hook}"), priority, rules));
     }
     if !is_ipvs {
@@ -156,7 +205,7 @@ fn plan(family: Family, is_ipvs: bool) -> Table {
         ];
         chains.push(TableChain::regular("answer-arrives", arrives));
         chains.push(TableChain::regular("answer-leaves", leaves));
-        let rules = vec![format!("{is_handshake} ct direction reply jump answer-leaves")];
+        let rules = vec![format!("{is_opening} {is_handshake} ct direction reply jump answer-leaves")];
         chains.push(TableChain::base("forward", "filter hook forward", AFTER_FIREWALLS, rules));
     }
     Table { sets, chains }

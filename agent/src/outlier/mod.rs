@@ -45,6 +45,7 @@ use crate::kernel::keeper::{self, Inventory};
 use crate::kernel::linux::{EventLoop, in_namespace};
 use crate::plan::host::OUTLIER_TABLE;
 use crate::server_link::ServerLink;
+use crate::traffic::CounterTables;
 use crate::view::shared::SharedView;
 use fairlead_proto::tasks::Tasks;
 use std::path::{Path, PathBuf};
@@ -68,14 +69,20 @@ pub struct Context {
 /// Starts outlier detection. It has its own thread, because its sockets belong in the rules' network namespace and its
 /// probes are timed.
 pub fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) {
-    start_with(context, Inventory::default(), tasks, cancel);
+    start_with(context, Inventory::default(), CounterTables::default(), tasks, cancel);
 }
 
-/// Like [`start`], and enters its tables in `inventory`.
-pub(crate) fn start_with(context: Context, inventory: Inventory, tasks: &mut Tasks, cancel: &CancellationToken) {
+/// Like [`start`]. It enters its tables in `inventory`, and adds the rules of `counters` to them.
+pub(crate) fn start_with(
+    context: Context,
+    inventory: Inventory,
+    counters: CounterTables,
+    tasks: &mut Tasks,
+    cancel: &CancellationToken,
+) {
     let cancel = cancel.clone();
     let event_loop = EventLoop::new("outlier", context.namespace.as_deref());
-    tasks.spawn("outlier", event_loop.run(async move || task::run(context, inventory, cancel).await));
+    tasks.spawn("outlier", event_loop.run(async move || task::run(context, inventory, counters, cancel).await));
 }
 
 /// Removes what outlier detection installed in the kernel. Blocks.

@@ -5,6 +5,7 @@ use crate::outlier::handshakes::{HandshakeTable, RETRIED, TimedSet, UNANSWERED, 
 use crate::outlier::readings::{Reading, Readings, Times};
 use crate::outlier::traffic::Traffic;
 use crate::plan::Family;
+use crate::traffic::CounterTables;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -24,6 +25,7 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 pub(super) struct Signal {
     is_ipvs: bool,
     inventory: Inventory,
+    counters: CounterTables,
     families: BTreeMap<Family, FamilySignal>,
     next_read_at: Instant,
     next_answers_at: Instant,
@@ -32,6 +34,8 @@ pub(super) struct Signal {
 
 struct FamilySignal {
     table: HandshakeTable,
+    /// Whether the family has TCP endpoints. Otherwise its table serves only to count connections.
+    is_watched: bool,
     readings: Readings,
     next_check_at: Instant,
     /// The number of installations in a row that failed.
@@ -39,10 +43,11 @@ struct FamilySignal {
 }
 
 impl Signal {
-    pub(super) fn new(is_ipvs: bool, inventory: Inventory) -> Self {
+    pub(super) fn new(is_ipvs: bool, inventory: Inventory, counters: CounterTables) -> Self {
         Self {
             is_ipvs,
             inventory,
+            counters,
             families: BTreeMap::new(),
             next_answers_at: Instant::now(),
             next_unforwarded_at: Instant::now(),
@@ -59,17 +64,20 @@ impl Signal {
         if now < self.next_read_at {
             return None;
         }
+        let needed = [watched, &self.counters.families()].concat();
         // A table outlasts its family's last Service, but is not installed again if it is lost then.
-        self.families.retain(|family, signal| watched.contains(family) || signal.table.is_installed());
-        for &family in watched {
+        self.families.retain(|family, signal| needed.contains(family) || signal.table.is_installed());
+        for family in needed {
             self.families.entry(family).or_insert_with(|| FamilySignal {
-                table: HandshakeTable::new(&self.inventory, family, self.is_ipvs),
+                table: HandshakeTable::new(&self.inventory, self.counters.clone(), family, self.is_ipvs),
+                is_watched: false,
                 readings: Readings::default(),
                 next_check_at: now,
                 failures: 0,
             });
         }
         for (family, signal) in &mut self.families {
+            signal.is_watched = watched.contains(family);
             signal.maintain(*family, now);
         }
 
@@ -119,7 +127,8 @@ impl Signal {
 
     /// Returns the watched families whose table cannot be installed.
     pub(super) fn unavailable_families(&self) -> Vec<Family> {
-        self.families.iter().filter(|(_, signal)| signal.failures > 0).map(|(family, _)| *family).collect()
+        let unavailable = self.families.iter().filter(|(_, signal)| signal.is_watched && signal.failures > 0);
+        unavailable.map(|(family, _)| *family).collect()
     }
 
     /// Returns since when `endpoint` has left a SYN unanswered, if it has.

@@ -19,6 +19,7 @@ use crate::outlier::traffic::Traffic;
 use crate::outlier::{Context, probe};
 use crate::plan::Family;
 use crate::timer::{Timer, next_beat};
+use crate::traffic::CounterTables;
 use fairlead_proto::v1::agent_message::Kind;
 use std::collections::BTreeMap;
 use std::io;
@@ -86,10 +87,10 @@ struct Detection {
 }
 
 /// Runs until cancelled. The calling thread must be in the rules' network namespace, and may be blocked.
-pub(super) async fn run(context: Context, inventory: Inventory, cancel: CancellationToken) {
+pub(super) async fn run(context: Context, inventory: Inventory, counters: CounterTables, cancel: CancellationToken) {
     register_counters();
     let ejections = context.ejections.clone();
-    let mut detection = Detection::new(context, inventory);
+    let mut detection = Detection::new(context, inventory, counters);
     let mut timer = Timer::new();
     loop {
         detection.step();
@@ -120,12 +121,12 @@ fn register_counters() {
 }
 
 impl Detection {
-    fn new(context: Context, inventory: Inventory) -> Self {
+    fn new(context: Context, inventory: Inventory, counters: CounterTables) -> Self {
         let now = Instant::now();
         let is_ipvs = context.mode == "ipvs";
         Self {
             context,
-            signal: Signal::new(is_ipvs, inventory),
+            signal: Signal::new(is_ipvs, inventory, counters),
             attempts: JoinSet::new(),
             in_flight: BTreeMap::new(),
             responses: Vec::new(),

@@ -18,13 +18,14 @@ use crate::plan::Family;
 use crate::plan::host::ADMITTED_FLOW_MARK;
 use crate::plan::iptables::rule::service_flow_match;
 use crate::plan::nftables::set::family_name;
+use crate::traffic::COUNTED_MARK;
 
 const BEFORE_FIREWALLS: i32 = -450;
 const AFTER_FIREWALLS: i32 = 450;
 /// The size of a probe's TCP header in 32-bit words. Its only option is the maximum segment size.
 const HEADER_WORDS: u32 = 6;
-/// The conntrack mark by which the output hook recognizes the reset for a dry probe.
-const ANSWERED_MARK: u32 = 0xfa11_0000 | ADMITTED_FLOW_MARK;
+/// The conntrack mark by which the output hook recognizes the reset for a dry probe. That reset is no refusal.
+const ANSWERED_MARK: u32 = 0xfa11_0000 | ADMITTED_FLOW_MARK | COUNTED_MARK;
 
 /// Returns the table of a family.
 pub(super) fn nftables_table(family: Family) -> Table {

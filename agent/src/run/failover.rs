@@ -1,4 +1,5 @@
 //! Starts the tasks of fast failover: outlier ejection, address announcement, path probes and host monitoring.
+//! The connection counters start here too, because they share a table with outlier ejection.
 
 use crate::config::{Config, RunOptions};
 use crate::diagnostics::queries::DataplaneQueries;
@@ -6,7 +7,7 @@ use crate::error::AgentError;
 use crate::host::conditions::Reporter;
 use crate::kernel::keeper::Inventory;
 use crate::sync::Failover;
-use crate::{announce, host_monitor, outlier, path};
+use crate::{announce, host_monitor, outlier, path, traffic};
 use fairlead_proto::tasks::Tasks;
 use std::ops::RangeInclusive;
 use tokio_util::sync::CancellationToken;
@@ -33,10 +34,16 @@ pub(super) fn start(
     metrics::gauge!("fairlead_agent_monitored_hosts").set(0);
     metrics::gauge!("fairlead_agent_ejected_endpoints").set(0);
     metrics::gauge!("fairlead_agent_outlier_active_checks").set(0);
+    metrics::gauge!("fairlead_agent_connections_uncounted").set(0);
     path::register_metrics();
     if *mode == "dry-run" {
         return failover;
     }
+
+    let context =
+        traffic::Context { facts: dataplane.facts.clone(), namespace: namespace.clone(), shared: shared.clone() };
+    let counters = traffic::start(context, &options.traffic, tasks, cancel);
+    failover.traffic = options.traffic.clone();
 
     let context = outlier::Context {
         mode,
@@ -45,7 +52,7 @@ pub(super) fn start(
         link: failover.link.clone(),
         ejections: failover.ejections.clone(),
     };
-    outlier::start_with(context, inventory.clone(), tasks, cancel);
+    outlier::start_with(context, inventory.clone(), counters, tasks, cancel);
 
     let context = announce::Context {
         node_name: config.node_name.clone(),

@@ -28,6 +28,7 @@ use crate::reconcile::status::AgentStatus;
 use crate::reconcile::status::Progress;
 use crate::server_link::ServerLink;
 use crate::sync::certificate::{CertificateError, NodeCertificate};
+use crate::traffic::TrafficHandle;
 use crate::view::saver::ViewSaver;
 use crate::view::shared::{ClusterFacts, SharedView};
 use crate::view::store::ViewStore;
@@ -126,6 +127,8 @@ pub(crate) struct Failover {
     pub silent_hosts: Option<SilentHosts>,
     /// Tests network paths on request. `None` in dry-run mode.
     pub paths: Option<Paths>,
+    /// Reports the connections to Services on request.
+    pub traffic: TrafficHandle,
 }
 
 /// The agent's own decisions to replace a working stream.

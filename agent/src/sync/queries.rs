@@ -1,18 +1,19 @@
-//! Runs the queries of one stream. Host checks and path tests have their own limits, so that they never wait for slow
-//! diagnostics.
+//! Runs the queries of one stream. Host checks, path tests and traffic queries have their own limits, so that they
+//! never wait for slow diagnostics.
 //!
 //! A server uses one message type for all of these, and the field that it sets selects the kind: a host check (does
 //! another host respond?), a path query (do packets reach other nodes?), a report on the paths to this node, the list
-//! of ejected endpoints, or else diagnostics, which inspect the data plane.
+//! of ejected endpoints, the traffic of Services, or else diagnostics, which inspect the data plane.
 
 use super::Failover;
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::host_monitor::check_host;
 use crate::outlier::Ejections;
 use crate::path::Paths;
+use crate::traffic::TrafficHandle;
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::tasks::output_or_log;
-use fairlead_proto::v1::{DataplaneAnswer, DataplaneQuery, HostCheckAnswer, HostCheckQuery, PathQuery};
+use fairlead_proto::v1::{DataplaneAnswer, DataplaneQuery, HostCheckAnswer, HostCheckQuery, PathQuery, TrafficQuery};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -25,6 +26,8 @@ const MAX_DIAGNOSTICS: usize = 2;
 const MAX_HOST_CHECKS: usize = 8;
 /// Maximum number of path queries in flight.
 const MAX_PATH_QUERIES: usize = 16;
+/// Maximum number of traffic queries in flight.
+const MAX_TRAFFIC_QUERIES: usize = 32;
 /// Reports about this node are ignored for this long on a new stream. They may describe the time when it was away.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 
@@ -41,6 +44,8 @@ pub(super) struct Queries {
     /// `None` in dry-run mode.
     paths: Option<Paths>,
     path_queries: JoinSet<DataplaneAnswer>,
+    traffic: TrafficHandle,
+    traffic_queries: JoinSet<DataplaneAnswer>,
     /// When the stream was opened.
     opened_at: Instant,
 }
@@ -57,6 +62,8 @@ impl Queries {
             host_checks: JoinSet::new(),
             paths: failover.paths.clone(),
             path_queries: JoinSet::new(),
+            traffic: failover.traffic.clone(),
+            traffic_queries: JoinSet::new(),
             opened_at: Instant::now(),
         }
     }
@@ -77,6 +84,10 @@ impl Queries {
         if let Some(paths) = query.paths {
             return self.start_path_query(query.query_id, paths);
         }
+        if let Some(traffic) = query.traffic {
+            self.start_traffic_query(query.query_id, traffic);
+            return None;
+        }
         if query.only_ejections {
             return Some(DataplaneAnswer { ejections: self.ejections.list(), ..self.empty_answer(query.query_id) });
         }
@@ -95,6 +106,7 @@ impl Queries {
                 biased;
                 Some(joined) = self.host_checks.join_next() => output_or_log("host check", joined),
                 Some(joined) = self.path_queries.join_next() => output_or_log("path query", joined),
+                Some(joined) = self.traffic_queries.join_next() => output_or_log("traffic query", joined),
                 Some(answer) = self.diagnostics_rx.recv() => Some(answer),
                 else => std::future::pending().await,
             };
@@ -126,6 +138,16 @@ impl Queries {
         }
         self.path_queries.spawn(async move { answer(paths.test(query).await) });
         None
+    }
+
+    /// Starts to read the connection counters. If too many queries are in flight, this one is left to time out.
+    fn start_traffic_query(&mut self, query_id: u64, query: TrafficQuery) {
+        if self.traffic_queries.len() >= MAX_TRAFFIC_QUERIES {
+            return;
+        }
+        let (empty, traffic) = (self.empty_answer(query_id), self.traffic.clone());
+        self.traffic_queries
+            .spawn(async move { DataplaneAnswer { traffic: Some(traffic.report(query).await), ..empty } });
     }
 
     /// Starts checking whether another host responds. Returns the answer at once if the check cannot run.

@@ -290,8 +290,10 @@ pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()>
         telemetry::install_metrics(&[fairlead_agent::metrics::METRICS, fairlead_server_dns::metrics::METRICS])?;
     metrics::gauge!("fairlead_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
     if let Some(listener) = metrics_port {
+        let traffic = options.traffic.clone();
+        let scrape = move || async move { traffic.render_metrics().await + &render() };
         let router = axum::Router::new()
-            .route("/metrics", axum::routing::get(move || async move { render() }))
+            .route("/metrics", axum::routing::get(scrape))
             .route("/livez", axum::routing::get(|| async { "ok\n" }));
         let listener = HttpListener::new(listener, Security::Plain)?;
         tokio::spawn(fairlead_server::http::run_server(listener, router, Limits::METRICS, cancel.clone()));

@@ -599,6 +599,7 @@ const ALLOWED_CALLERS: &[(&str, &str)] = &[
     ("Cluster/Dataplane", "vea"),
     ("Cluster/Reach", "a"),
     ("Cluster/History", "tvdeqa"),
+    ("Traffic/GetTraffic", "tvdeqa"),
     ("Members/Join", "ma"),
     ("Members/Promote", "a"),
     ("Members/Remove", "a"),

@@ -15,6 +15,7 @@ pub mod pod_network;
 pub mod pool;
 pub mod selector;
 mod service;
+pub mod traffic;
 pub mod workload;
 
 pub use condition::READY;

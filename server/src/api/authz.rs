@@ -146,6 +146,7 @@ pub const RPCS: &[(&str, AccessClass)] = &[
     ("fairlead.v1.Cluster/Dataplane", AccessClass::Everywhere(Verb::Read)),
     ("fairlead.v1.Cluster/Reach", AccessClass::Everywhere(Verb::Admin)),
     ("fairlead.v1.Cluster/History", AccessClass::ByNamespace),
+    ("fairlead.v1.Traffic/GetTraffic", AccessClass::ByNamespace),
     ("fairlead.v1.Members/Join", AccessClass::Member),
     ("fairlead.v1.Members/Promote", AccessClass::Everywhere(Verb::Admin)),
     ("fairlead.v1.Members/Remove", AccessClass::Everywhere(Verb::Admin)),

@@ -27,7 +27,7 @@ use tonic::{Request, Response, Status};
 #[doc(hidden)]
 pub use crate::compat::api::cluster::*;
 
-/// Timeout for fetching another member's drift events.
+/// Timeout for a request to another member, besides the time that it may wait for its nodes.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum duration of a `WaitProgrammed` call.
 const MAX_WAIT: Duration = Duration::from_secs(3_600);
@@ -39,7 +39,7 @@ const MAX_EVENTS: usize = 1_000;
 /// Implements the `Cluster` gRPC service.
 #[derive(Clone)]
 pub struct ClusterService {
-    consensus: Consensus,
+    pub(super) consensus: Consensus,
     nodes: Arc<Nodes>,
     sessions: Arc<Sessions>,
 }
@@ -65,19 +65,18 @@ impl ClusterService {
 
     /// Sends a data plane query to the requested nodes through whichever members they are connected to, and merges the
     /// responses.
-    async fn query_nodes(&self, request: DataplaneRequest) -> Result<Response<DataplaneResponse>, Status> {
+    pub(super) async fn query_nodes(&self, request: DataplaneRequest) -> Result<Response<DataplaneResponse>, Status> {
         let own_id = self.consensus.status().id;
         let others = self.consensus.members().into_iter().filter(|member| member.id != own_id);
+        let timeout = cluster::node_timeout(&request) + MEMBER_TIMEOUT;
         let requests = others.map(|member| {
             let request = request.clone();
             async move {
-                let mut peer = self.consensus.peer_client(member.id).await.ok()?;
-                let call = peer.dataplane(request);
-                tokio::time::timeout(Duration::from_secs(6), call)
-                    .await
-                    .ok()?
-                    .ok()
-                    .map(|response| response.into_inner().nodes)
+                let call = async {
+                    let mut peer = self.consensus.peer_client(member.id).await.ok()?;
+                    peer.dataplane(request).await.ok().map(|response| response.into_inner().nodes)
+                };
+                tokio::time::timeout(timeout, call).await.ok().flatten()
             }
         });
         let local = cluster::local_dataplane(&self.sessions, &request);
@@ -199,7 +198,13 @@ impl cluster_server::Cluster for ClusterService {
         // This RPC needs only read access, so it must not make nodes open connections to Services or probe hosts. That
         // access is cluster-wide, so the caller may see the ejected endpoints of every Service. Path probes are
         // allowed, because they reach no application and each node limits them.
-        let mut request = DataplaneRequest { reach: None, host_check: None, path_report: None, ..request.into_inner() };
+        let mut request = DataplaneRequest {
+            reach: None,
+            host_check: None,
+            path_report: None,
+            traffic: None,
+            ..request.into_inner()
+        };
         if let Some(query) = request.resolve.take() {
             request.resolve = Some(self.restrict_to_service(query).await?);
         }

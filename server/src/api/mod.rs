@@ -32,6 +32,7 @@ mod revocations;
 mod role_bindings;
 pub mod status;
 mod succession;
+mod traffic;
 mod user_tokens;
 pub mod watch;
 pub mod workloads;

@@ -11,7 +11,7 @@ use tokio::sync::{Notify, mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 
 /// Timeout for a node's response to a data plane query.
-const DATAPLANE_TIMEOUT: Duration = Duration::from_secs(5);
+pub(crate) const DATAPLANE_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A data plane query and the channel for its response. The query is boxed because even an idle channel allocates 32
 /// slots.

@@ -21,6 +21,7 @@ pub(crate) struct TableKeeper {
     state: State,
     entry: Entry,
     reader: TableReader,
+    replaced_at: Option<Instant>,
 }
 
 /// What is known about the kernel's table.
@@ -73,6 +74,7 @@ impl TableKeeper {
             state: State::Unknown,
             entry: inventory.new_entry(),
             reader: TableReader::default(),
+            replaced_at: None,
         }
     }
 
@@ -87,6 +89,11 @@ impl TableKeeper {
             State::Absent => Status::Absent,
             State::Installed { .. } | State::Drifted => Status::Installed,
         }
+    }
+
+    /// Returns when the table was last written as a whole, which empties the sets that its rules fill.
+    pub fn replaced_at(&self) -> Option<Instant> {
+        self.replaced_at
     }
 
     /// Installs or repairs the table, or removes it if none is `wanted`. Starts no process if nothing differs.
@@ -112,11 +119,11 @@ impl TableKeeper {
         };
         self.forget();
 
-        let replacement = || nft(&wanted.script(self.id, None));
-        match installed {
-            // An update fails if another program has exchanged an element, which leaves the counts as they were.
-            Some(installed) => nft(&wanted.script(self.id, Some(&installed.content))).or_else(|_| replacement())?,
-            None => replacement()?,
+        // An update fails if another program has exchanged an element, which leaves the counts as they were.
+        let is_updated = installed.is_some_and(|old| nft(&wanted.script(self.id, Some(&old.content))).is_ok());
+        if !is_updated {
+            nft(&wanted.script(self.id, None))?;
+            self.replaced_at = Some(Instant::now());
         }
         let table = Arc::new(InstalledTable { id: self.id, content: wanted.clone() });
         self.entry.set(table.clone());

@@ -49,8 +49,9 @@ pub(in crate::pod_network) fn table(family: Family) -> Table {
 /// # Errors
 /// The table is missing, so that a probe would not be caught.
 pub(super) fn read(family: Family) -> io::Result<Vec<Caught>> {
-    let elements = NftSocket::open()?.dump_expiring(family, PODS_TABLE, SET)?;
-    Ok(elements.iter().filter_map(|(key, _)| parse_key(key)).collect())
+    let mut caught = Vec::new();
+    NftSocket::open()?.visit_expiring(family, PODS_TABLE, SET, |element| caught.extend(parse_key(element.key)))?;
+    Ok(caught)
 }
 
 fn parse_key(key: &[u8]) -> Option<Caught> {

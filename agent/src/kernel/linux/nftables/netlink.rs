@@ -69,6 +69,16 @@ pub struct DumpedElement {
     pub chain: String,
 }
 
+/// An element that a rule has added to a set with a timeout.
+pub struct ExpiringElement<'a> {
+    /// The element's key.
+    pub key: &'a [u8],
+    /// The time until it expires.
+    pub remaining_lifetime: Duration,
+    /// The packets that its counter has counted; 0 if it has none.
+    pub packets: u64,
+}
+
 /// An nfnetlink socket for nftables requests.
 pub struct NftSocket {
     socket: Socket,
@@ -164,16 +174,21 @@ impl NftSocket {
         }
     }
 
-    /// Returns the key and the remaining lifetime of every element of a set in any table. A concurrent change can make
-    /// the kernel skip elements.
+    /// Passes every element of a set in any table to `visit`. A concurrent change can make the kernel skip or repeat
+    /// elements.
     ///
     /// # Errors
     /// The dump fails. The error kind is `NotFound` if the table or set does not exist.
-    pub fn dump_expiring(&mut self, family: Family, table: &str, set: &str) -> io::Result<Vec<(Vec<u8>, Duration)>> {
+    pub fn visit_expiring(
+        &mut self,
+        family: Family,
+        table: &str,
+        set: &str,
+        mut visit: impl FnMut(ExpiringElement<'_>),
+    ) -> io::Result<()> {
         self.request_dump(family, GET_ELEMENT, &[table, set])?;
-        let mut dumped = Vec::new();
-        dump::receive(&self.socket, |_, body| dumped.extend(parse_expiring(body)))?;
-        Ok(dumped)
+        dump::receive(&self.socket, |_, body| parse_expiring(body).for_each(&mut visit))?;
+        Ok(())
     }
 
     /// Returns the attributes of every table, chain, rule or set. `message` is the number of the `NFT_MSG_GET*`
@@ -412,11 +427,19 @@ fn parse_elements(body: &[u8], dumped: &mut Vec<DumpedElement>) {
     }
 }
 
-fn parse_expiring(body: &[u8]) -> impl Iterator<Item = (Vec<u8>, Duration)> {
-    attributes(find_attribute(body.get(NFGENMSG_BYTES..).unwrap_or_default(), 3)).map(|(_, element)| {
-        // NFTA_SET_ELEM_EXPIRATION.
-        let remaining_ms = find_attribute(element, 5).try_into().map_or(0, u64::from_be_bytes);
-        (find_attribute(find_attribute(element, 1), 1).to_vec(), Duration::from_millis(remaining_ms))
+fn parse_expiring(body: &[u8]) -> impl Iterator<Item = ExpiringElement<'_>> {
+    const NFTA_SET_ELEM_EXPIRATION: u16 = 5;
+    const NFTA_SET_ELEM_EXPR: u16 = 7;
+    const NFTA_EXPR_DATA: u16 = 2;
+    const NFTA_COUNTER_PACKETS: u16 = 2;
+    let number = |bytes: &[u8]| bytes.try_into().map_or(0, u64::from_be_bytes);
+    attributes(find_attribute(body.get(NFGENMSG_BYTES..).unwrap_or_default(), 3)).map(move |(_, element)| {
+        let counter = find_attribute(find_attribute(element, NFTA_SET_ELEM_EXPR), NFTA_EXPR_DATA);
+        ExpiringElement {
+            key: find_attribute(find_attribute(element, 1), 1),
+            remaining_lifetime: Duration::from_millis(number(find_attribute(element, NFTA_SET_ELEM_EXPIRATION))),
+            packets: number(find_attribute(counter, NFTA_COUNTER_PACKETS)),
+        }
     })
 }
 

@@ -1,0 +1,274 @@
+//! Turns readings of the kernel's counters into the connections and failures since the previous reading. Pure.
+//!
+//! The kernel cannot count a reply that never comes. The unanswered attempts of a flow are therefore those that exceed
+//! its replies, once they have had [`ANSWER_TIME`].
+
+use crate::plan::service::Protocol;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::ops::AddAssign;
+use std::time::{Duration, Instant};
+
+/// The kernel removes a counter that has not counted for this long. Readings must be more frequent.
+pub(super) const TIMEOUT: Duration = Duration::from_secs(150);
+/// An attempt is unanswered after this long. A client whose first SYN was lost has repeated it by then.
+pub(super) const ANSWER_TIME: Duration = Duration::from_secs(2);
+
+/// All connections of one client to one frontend that went to the same endpoint.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Flow {
+    pub protocol: Protocol,
+    /// Unspecified for all clients outside the cluster.
+    pub client: IpAddr,
+    pub frontend: SocketAddr,
+    /// `None` if the node had none.
+    pub endpoint: Option<SocketAddr>,
+}
+
+/// What a counter counts.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Stage {
+    Attempt,
+    Answer,
+    Refusal,
+}
+
+/// One of the kernel's counters.
+#[derive(Clone, Copy, Debug)]
+pub(super) struct Counter {
+    pub flow: Flow,
+    pub stage: Stage,
+    pub packets: u64,
+    /// When it last counted a packet.
+    pub updated_at: Instant,
+}
+
+/// A number of connections, and how many failed.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub(super) struct Counts {
+    pub connections: u64,
+    pub refused: u64,
+    pub unanswered: u64,
+}
+
+impl AddAssign for Counts {
+    fn add_assign(&mut self, other: Self) {
+        self.connections += other.connections;
+        self.refused += other.refused;
+        self.unanswered += other.unanswered;
+    }
+}
+
+/// What the earlier readings of one table have shown.
+#[derive(Default)]
+pub(super) struct Tally {
+    flows: BTreeMap<Flow, FlowState>,
+}
+
+#[derive(Default)]
+struct FlowState {
+    /// The last value of the counter of each [`Stage`].
+    seen: [Option<Seen>; 3],
+    /// The counts that the current reading has found so far.
+    new: Counts,
+    /// The attempts that are neither replied to nor counted as unanswered. Replies are read later than attempts, so it
+    /// can be negative.
+    open: i64,
+    waiting: Option<Waiting>,
+}
+
+#[derive(Clone, Copy)]
+struct Seen {
+    packets: u64,
+    updated_at: Instant,
+}
+
+/// At least this many attempts have been open in every reading since a time.
+#[derive(Clone, Copy)]
+struct Waiting {
+    attempts: i64,
+    since: Instant,
+}
+
+impl Tally {
+    /// Takes a reading that began at `now`, and returns the flows with new connections or failures.
+    ///
+    /// A counter that is missing keeps its value until it would have expired, because a dump can skip elements.
+    pub fn advance(&mut self, counters: impl IntoIterator<Item = Counter>, now: Instant) -> Vec<(Flow, Counts)> {
+        for counter in counters {
+            self.flows.entry(counter.flow).or_default().record(&counter);
+        }
+        let mut changed = Vec::new();
+        self.flows.retain(|flow, state| {
+            let mut counts = std::mem::take(&mut state.new);
+            match (flow.endpoint, flow.protocol) {
+                (None, _) => counts.refused = counts.connections,
+                (Some(_), Protocol::Tcp) => counts.unanswered = state.take_unanswered(now),
+                (Some(_), Protocol::Udp | Protocol::Sctp) => {}
+            }
+            if counts != Counts::default() {
+                changed.push((*flow, counts));
+            }
+            for seen in &mut state.seen {
+                seen.take_if(|seen| now > seen.updated_at + TIMEOUT + ANSWER_TIME);
+            }
+            state.seen.iter().any(Option::is_some)
+        });
+        changed
+    }
+
+    /// Returns whether a reading after [`ANSWER_TIME`] may find attempts to be unanswered.
+    pub fn has_open_attempts(&self) -> bool {
+        self.flows.values().any(|state| state.waiting.is_some())
+    }
+}
+
+impl FlowState {
+    fn record(&mut self, counter: &Counter) {
+        let current = Seen { packets: counter.packets, updated_at: counter.updated_at };
+        let previous = self.seen[counter.stage as usize].replace(current);
+        let added =
+            current.packets - previous.filter(|previous| current.continues(previous)).map_or(0, |it| it.packets);
+        let signed = i64::try_from(added).unwrap_or(0);
+        match counter.stage {
+            Stage::Attempt => {
+                self.new.connections += added;
+                self.open += signed;
+            }
+            Stage::Answer => self.open -= signed,
+            Stage::Refusal => {
+                self.new.refused += added;
+                self.open -= signed;
+            }
+        }
+    }
+
+    /// Returns how many of the open attempts have had their time, and closes them.
+    fn take_unanswered(&mut self, now: Instant) -> u64 {
+        let is_old = |seen: &Option<Seen>| seen.is_none_or(|seen| now >= seen.updated_at + ANSWER_TIME);
+        let mut overdue = 0;
+        if is_old(&self.seen[Stage::Attempt as usize]) {
+            overdue = self.open;
+        } else if let Some(waiting) = &mut self.waiting {
+            // While attempts keep coming, some are always under way. Only a lasting excess is a failure.
+            waiting.attempts = waiting.attempts.min(self.open);
+            if now >= waiting.since + ANSWER_TIME {
+                overdue = waiting.attempts;
+            }
+        }
+        let overdue = overdue.max(0);
+        self.open -= overdue;
+        if self.seen.iter().all(is_old) {
+            // Answers that came too late must not hide future failures.
+            self.open = 0;
+        }
+        if overdue > 0 || self.open <= 0 {
+            self.waiting = None;
+        }
+        if self.open > 0 {
+            self.waiting.get_or_insert(Waiting { attempts: self.open, since: now });
+        }
+        overdue.unsigned_abs()
+    }
+}
+
+impl Seen {
+    /// Returns `false` if the counter has expired and started again since `previous`.
+    fn continues(self, previous: &Self) -> bool {
+        // The times are only as exact as a dump is fast, but a new counter is younger by a whole timeout.
+        let has_counted_since = self.updated_at > previous.updated_at + TIMEOUT / 2;
+        self.packets > previous.packets || (self.packets == previous.packets && !has_counted_since)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use Stage::{Answer, Attempt, Refusal};
+
+    /// Readings of one flow, with times in seconds.
+    struct Readings {
+        tally: Tally,
+        flow: Flow,
+        start: Instant,
+    }
+
+    impl Readings {
+        fn new(protocol: Protocol) -> Self {
+            let address: SocketAddr = "10.0.0.1:80".parse().unwrap();
+            let flow = Flow { protocol, client: address.ip(), frontend: address, endpoint: Some(address) };
+            Self { tally: Tally::default(), flow, start: Instant::now() }
+        }
+
+        /// Each counter has its packets and the time of the last. Returns the connections, refused and unanswered.
+        fn read(&mut self, now: u64, counters: &[(Stage, u64, u64)]) -> [u64; 3] {
+            let at = |seconds| self.start + Duration::from_secs(seconds);
+            let counters = counters.iter().map(|&(stage, packets, updated)| Counter {
+                flow: self.flow,
+                stage,
+                packets,
+                updated_at: at(updated),
+            });
+            let counts = self.tally.advance(counters, at(now)).pop().map(|(_, counts)| counts).unwrap_or_default();
+            [counts.connections, counts.refused, counts.unanswered]
+        }
+    }
+
+    #[test]
+    fn attempts_without_a_reply_are_unanswered_once_they_have_had_their_time() {
+        let mut flow = Readings::new(Protocol::Tcp);
+        let counters = [(Attempt, 90, 10), (Answer, 50, 5), (Refusal, 30, 6)];
+        assert_eq!(flow.read(11, &counters), [90, 30, 0]);
+        assert!(flow.tally.has_open_attempts());
+        assert_eq!(flow.read(13, &counters), [0, 0, 10]);
+        assert_eq!(flow.read(20, &counters), [0, 0, 0]);
+        assert!(!flow.tally.has_open_attempts());
+    }
+
+    #[test]
+    fn lasting_excess_counts_while_attempts_keep_coming() {
+        let mut flow = Readings::new(Protocol::Tcp);
+        assert_eq!(flow.read(10, &[(Attempt, 100, 10)]), [100, 0, 0]);
+        assert_eq!(flow.read(11, &[(Attempt, 110, 11)]), [10, 0, 0]);
+        assert_eq!(flow.read(12, &[(Attempt, 120, 12)]), [10, 0, 100]);
+        assert_eq!(flow.read(14, &[(Attempt, 140, 14)]), [20, 0, 20]);
+    }
+
+    #[test]
+    fn pause_and_replies_that_are_ahead_are_no_failures() {
+        let mut flow = Readings::new(Protocol::Tcp);
+        for (now, attempts, answers) in [(10, 100, 103), (20, 200, 180), (22, 220, 224), (30, 300, 300)] {
+            assert_eq!(flow.read(now, &[(Attempt, attempts, now), (Answer, answers, now)])[2], 0, "{now}");
+        }
+        // An attempt came between the dumps of the two sets.
+        assert_eq!(flow.read(40, &[(Attempt, 300, 30), (Answer, 301, 40)]), [0, 0, 0]);
+        assert_eq!(flow.read(50, &[(Attempt, 301, 40), (Answer, 301, 40)]), [1, 0, 0]);
+    }
+
+    #[test]
+    fn late_answer_hides_no_later_failure() {
+        let mut flow = Readings::new(Protocol::Tcp);
+        assert_eq!(flow.read(10, &[(Attempt, 1, 7)]), [1, 0, 1]);
+        assert_eq!(flow.read(20, &[(Attempt, 1, 7), (Answer, 1, 14)]), [0, 0, 0]);
+        assert_eq!(flow.read(30, &[(Attempt, 2, 25), (Answer, 1, 14)]), [1, 0, 1]);
+    }
+
+    #[test]
+    fn skipped_counter_is_not_counted_again_but_a_new_one_is() {
+        let mut flow = Readings::new(Protocol::Udp);
+        assert_eq!(flow.read(10, &[(Attempt, 5, 5)]), [5, 0, 0]);
+        assert_eq!(flow.read(20, &[]), [0, 0, 0]);
+        assert_eq!(flow.read(30, &[(Attempt, 5, 5), (Attempt, 5, 5)]), [0, 0, 0]);
+        assert_eq!(flow.read(160, &[(Attempt, 5, 158)]), [5, 0, 0], "expired, and at the same value again");
+        assert_eq!(flow.read(312, &[(Attempt, 2, 310)]), [2, 0, 0]);
+        flow.read(500, &[]);
+        assert!(flow.tally.flows.is_empty());
+    }
+
+    #[test]
+    fn connection_without_an_endpoint_is_refused() {
+        let mut flow = Readings::new(Protocol::Tcp);
+        flow.flow.endpoint = None;
+        assert_eq!(flow.read(10, &[(Attempt, 20, 1)]), [20, 20, 0]);
+    }
+}

@@ -1,0 +1,260 @@
+//! The loop that reads the kernel's counters: periodically, and for each request.
+
+use super::callers::Callers;
+use super::history::History;
+use super::prometheus;
+use super::rules::{ATTEMPT_SETS, CounterSet, REPLY_SETS, Scope};
+use super::services::Services;
+use super::tables::{CounterTables, Installation};
+use super::tally::{ANSWER_TIME, Counter, TIMEOUT, Tally};
+use crate::kernel::linux::NftSocket;
+use crate::plan::host::OUTLIER_TABLE;
+use crate::plan::{Family, NodeFacts};
+use crate::view::shared::{SharedView, Subscription};
+use crate::view::subscription::Interest;
+use fairlead_proto::v1::{TrafficQuery, TrafficReport, UncountedNode};
+use fairlead_proto::view::NamespacedName;
+use ipnet::IpNet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::io;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+use tokio::sync::{mpsc, oneshot};
+use tokio::time::sleep_until;
+
+/// The pause between two readings that nobody has asked for.
+const IDLE_PAUSE: Pause = Pause { shortest: Duration::from_secs(10), per_cost: 500 };
+/// The same while attempts wait for their answer.
+const WAITING_PAUSE: Pause = Pause { shortest: ANSWER_TIME, per_cost: 100 };
+/// A request within this pause is answered from the previous reading.
+const REQUEST_PAUSE: Pause = Pause { shortest: Duration::from_millis(500), per_cost: 20 };
+/// The longest pause, in which no counter can both count and expire.
+const MAX_PAUSE: Duration = Duration::from_secs(60);
+/// Replies are read this long after the latest attempt, so that those on their way are included.
+const REPLY_DELAY: Duration = Duration::from_millis(200);
+/// The shortest time between two looks at the changes of the view.
+const VIEW_INTERVAL: Duration = Duration::from_secs(1);
+
+/// A pause that grows with the time that a reading takes, so that large sets are read less often.
+struct Pause {
+    shortest: Duration,
+    per_cost: u32,
+}
+
+/// What the counters need from the rest of the agent.
+pub(crate) struct Context {
+    /// The facts at startup.
+    pub facts: NodeFacts,
+    /// Network namespace of the rules, or `None` for the process's own.
+    pub namespace: Option<PathBuf>,
+    pub shared: Arc<SharedView>,
+}
+
+pub(super) enum Request {
+    Metrics(oneshot::Sender<String>),
+    Report(TrafficQuery, oneshot::Sender<TrafficReport>),
+}
+
+/// The state of the loop.
+struct Reader {
+    context: Context,
+    changes: Subscription,
+    tables: CounterTables,
+    socket: Option<NftSocket>,
+    /// The tally of each installed table, and the installation that it belongs to.
+    tallies: BTreeMap<Family, (Installation, Tally)>,
+    services: Services,
+    callers: Callers,
+    history: History,
+    /// Why connections may be missing from the latest reading.
+    problem: Option<String>,
+    read_at: Instant,
+    /// The time that the latest reading has kept this thread busy.
+    cost: Duration,
+}
+
+/// Runs until the last sender of requests is dropped. The calling thread must be in the rules' network namespace, and
+/// may be blocked.
+pub(super) async fn run(context: Context, tables: CounterTables, mut requests: mpsc::Receiver<Request>) {
+    let mut reader = Reader::new(context, tables);
+    let mut changes = reader.changes.clone();
+    let mut next_view_at = Instant::now();
+    reader.follow_view();
+    loop {
+        let view_changed = async {
+            sleep_until(next_view_at.into()).await;
+            changes.changed().await;
+        };
+        tokio::select! {
+            request = requests.recv() => match request {
+                Some(request) => reader.answer(request).await,
+                None => return,
+            },
+            () = sleep_until(reader.next_reading_at().into()) => reader.read().await,
+            () = view_changed => {
+                reader.follow_view();
+                next_view_at = Instant::now() + VIEW_INTERVAL;
+            }
+        }
+    }
+}
+
+impl Reader {
+    fn new(context: Context, tables: CounterTables) -> Self {
+        let now = Instant::now();
+        Self {
+            changes: context.shared.follow(Interest::Services),
+            context,
+            tables,
+            socket: None,
+            tallies: BTreeMap::new(),
+            services: Services::default(),
+            callers: Callers::default(),
+            history: History::new(now),
+            problem: None,
+            read_at: now,
+            cost: Duration::ZERO,
+        }
+    }
+
+    fn end_of(&self, pause: &Pause) -> Instant {
+        self.read_at + (self.cost * pause.per_cost).clamp(pause.shortest, MAX_PAUSE)
+    }
+
+    fn next_reading_at(&self) -> Instant {
+        let is_waiting = self.tallies.values().any(|(_, tally)| tally.has_open_attempts());
+        self.end_of(if is_waiting { &WAITING_PAUSE } else { &IDLE_PAUSE })
+    }
+
+    async fn answer(&mut self, request: Request) {
+        if Instant::now() >= self.end_of(&REQUEST_PAUSE) {
+            self.read().await;
+        }
+        // A caller that has given up needs no answer.
+        match request {
+            Request::Metrics(reply) if !reply.is_closed() => drop(reply.send(prometheus::render(&self.services))),
+            Request::Report(query, reply) if !reply.is_closed() => {
+                let mut report = self.history.report(&query, &self.callers, &self.context.facts.node_name);
+                let own_entry = self.problem.clone().map(|reason| UncountedNode { reason, ..UncountedNode::default() });
+                report.uncounted_nodes.extend(own_entry);
+                drop(reply.send(report));
+            }
+            Request::Metrics(_) | Request::Report(..) => {}
+        }
+    }
+
+    /// Applies the changes of the view, tells the tables what they should cover, and returns the current facts.
+    fn follow_view(&mut self) -> NodeFacts {
+        let facts = self.context.shared.facts().unwrap_or_else(|| self.context.facts.clone());
+        // The Services are only copied here, and decoded once the view is unlocked.
+        let taken = self.changes.take(|view, changes| {
+            let mut names: BTreeSet<&NamespacedName> = changes.services.iter().collect();
+            if changes.all {
+                names.extend(view.services.keys().chain(self.services.names()));
+            }
+            let changed: Vec<_> =
+                names.into_iter().map(|name| (name.clone(), view.services.get(name).cloned())).collect();
+            (changed, Callers::new(view, &facts))
+        });
+        let Some((changed, callers)) = taken else { return facts };
+        self.callers = callers;
+        for (name, service) in changed {
+            self.services.update(name, service);
+        }
+
+        let inside = self.callers.inside();
+        let service_ranges = IpNet::aggregate(&self.context.shared.cluster().service_cidrs);
+        for family in Family::ALL {
+            let in_family = |networks: &[IpNet]| {
+                networks.iter().copied().filter(|net| Family::from_ip(net.addr()) == family).collect()
+            };
+            let scope = self.services.uses(family).then(|| Scope {
+                inside: in_family(&inside),
+                service_ranges: in_family(&service_ranges),
+                external_frontends: self.services.external_frontends(family),
+            });
+            self.tables.set_scope(family, scope);
+        }
+        facts
+    }
+
+    /// Reads the counters, and adds what is new to the totals and the history.
+    async fn read(&mut self) {
+        let installations = self.tables.installations();
+        self.forget_replaced_tables(&installations);
+        let started = Instant::now();
+        let mut counters: BTreeMap<Family, Vec<Counter>> =
+            self.tallies.keys().map(|family| (*family, Vec::new())).collect();
+        self.read_sets(&ATTEMPT_SETS, &mut counters);
+        let mut cost = started.elapsed();
+
+        let latest_attempt = counters.values().flatten().map(|counter| counter.updated_at).max();
+        if let Some(latest_attempt) = latest_attempt {
+            sleep_until((latest_attempt + REPLY_DELAY).into()).await;
+        }
+        let resumed = Instant::now();
+        self.read_sets(&REPLY_SETS, &mut counters);
+
+        let mut flows = Vec::new();
+        // Attempts from one table and replies from its successor would look like failures.
+        if self.tables.installations() == installations {
+            for (family, (_, tally)) in &mut self.tallies {
+                let Some(counters) = counters.remove(family) else { continue };
+                flows.extend(tally.advance(counters, started));
+            }
+        }
+        let facts = self.follow_view();
+        self.history.push(self.services.record(flows, &facts), started);
+        cost += resumed.elapsed();
+        (self.read_at, self.cost) = (started, cost);
+        metrics::gauge!("fairlead_agent_connections_uncounted").set(u8::from(self.problem.is_some()));
+    }
+
+    /// Starts a new tally for each table whose counters have started at zero, and notes a table that cannot count.
+    fn forget_replaced_tables(&mut self, installations: &BTreeMap<Family, Installation>) {
+        self.problem = None;
+        self.tallies.retain(|family, (installation, _)| installations.get(family) == Some(installation));
+        for (family, installation) in installations {
+            match installation {
+                Installation::Counting { .. } => {
+                    self.tallies.entry(*family).or_insert_with(|| (installation.clone(), Tally::default()));
+                }
+                Installation::Failed(_) => {
+                    self.problem = Some("counting needs nftables; see the agent's log".to_owned());
+                }
+            }
+        }
+    }
+
+    /// Adds the elements of `sets` to the `counters` of each family. Drops a family whose sets cannot all be read, because
+    /// half of a reading would look like unanswered attempts.
+    fn read_sets(&mut self, sets: &[CounterSet], counters: &mut BTreeMap<Family, Vec<Counter>>) {
+        counters.retain(|&family, counters| {
+            let Err(error) = sets.iter().try_for_each(|set| self.read_set(family, *set, counters)) else { return true };
+            // A table that is lost after its family's last Service is not installed again.
+            if self.services.uses(family) {
+                self.problem = Some(format!("the counters cannot be read: {error}"));
+            }
+            false
+        });
+    }
+
+    fn read_set(&mut self, family: Family, set: CounterSet, counters: &mut Vec<Counter>) -> io::Result<()> {
+        // After an error the socket may hold the rest of a dump, so it is not kept.
+        let mut socket = self.socket.take().map_or_else(NftSocket::open, Ok)?;
+        let before = counters.len();
+        socket.visit_expiring(family, OUTLIER_TABLE, set.name, |element| {
+            let now = Instant::now();
+            let updated_at = now.checked_sub(TIMEOUT.saturating_sub(element.remaining_lifetime)).unwrap_or(now);
+            if let Some(flow) = set.parse_key(family, element.key) {
+                counters.push(Counter { flow, stage: set.stage, packets: element.packets, updated_at });
+            }
+        })?;
+        self.socket = Some(socket);
+        if set.is_full(counters.len() - before) {
+            self.problem = Some("there are more pairs of clients and endpoints than a node can count".to_owned());
+        }
+        Ok(())
+    }
+}

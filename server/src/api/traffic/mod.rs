@@ -1,0 +1,68 @@
+//! The `Traffic` gRPC service, which asks the nodes for their connection counts.
+//!
+//! It uses only this member's own state, so it works without a quorum.
+
+mod merge;
+
+use crate::api::authz::{self, Verb};
+use crate::api::cluster::ClusterService;
+use crate::api::guard::caller;
+use crate::api::status;
+use crate::machine::State;
+use crate::pki::Identity;
+use fairlead_proto::model::Key;
+use fairlead_proto::model::traffic::{DEFAULT_WINDOW_SECONDS, MAX_WINDOW_SECONDS};
+use fairlead_proto::v1::{DataplaneRequest, GetTrafficRequest, Kind, TrafficQuery, TrafficReport, traffic_server};
+use tonic::{Request, Response, Status};
+
+#[tonic::async_trait]
+impl traffic_server::Traffic for ClusterService {
+    async fn get_traffic(&self, request: Request<GetTrafficRequest>) -> Result<Response<TrafficReport>, Status> {
+        let identity = caller(&request);
+        let query = build_query(&self.consensus.local_snapshot().state, &identity, request.into_inner())?;
+        // Older servers and agents ignore the query. With `only_ejections` they answer at no cost.
+        let request = DataplaneRequest { traffic: Some(query.clone()), only_ejections: true, ..Default::default() };
+        let answers = self.query_nodes(request).await?.into_inner().nodes;
+        let snapshot = self.consensus.local_snapshot();
+        let may_read = |namespace: &str| authz::authorize(&snapshot.state, &identity, Verb::Read, namespace).is_ok();
+        Ok(Response::new(merge::merge(&snapshot.state, &query, answers, may_read)))
+    }
+}
+
+/// Validates and authorizes a request.
+fn build_query(state: &State, identity: &Identity, request: GetTrafficRequest) -> Result<TrafficQuery, Status> {
+    let GetTrafficRequest { namespace, service, window_seconds } = request;
+    if window_seconds > MAX_WINDOW_SECONDS {
+        return Err(status::bad_request(format!("the window must be at most {MAX_WINDOW_SECONDS} seconds")));
+    }
+    let window_seconds = if window_seconds == 0 { DEFAULT_WINDOW_SECONDS } else { window_seconds };
+    if namespace.is_empty() {
+        if !service.is_empty() {
+            return Err(status::bad_request("a request for one Service must name its namespace"));
+        }
+        return Ok(TrafficQuery { namespaces: readable_namespaces(state, identity)?, service, window_seconds });
+    }
+    authz::authorize(state, identity, Verb::Read, &namespace)?;
+    let key = if service.is_empty() {
+        Key::new(Kind::Namespace, "", namespace.as_str())
+    } else {
+        Key::new(Kind::Service, namespace.as_str(), service.as_str())
+    };
+    if !state.has(&key) {
+        return Err(status::not_found(&key, state.revision()));
+    }
+    Ok(TrafficQuery { namespaces: vec![namespace], service, window_seconds })
+}
+
+/// Returns the namespaces that `identity` may read. The list is empty if a cluster-wide role allows all.
+fn readable_namespaces(state: &State, identity: &Identity) -> Result<Vec<String>, Status> {
+    let Err(denied) = authz::authorize(state, identity, Verb::Read, "") else { return Ok(Vec::new()) };
+    let mut readable = Vec::new();
+    for object in state.list(Kind::Namespace, "") {
+        let name = &object.metadata().name;
+        if authz::highest_role(state, identity, name).is_some() {
+            readable.push(name.clone());
+        }
+    }
+    if readable.is_empty() { Err(denied) } else { Ok(readable) }
+}
