@@ -15,11 +15,13 @@ use fairlead_proto::v1::access_client::AccessClient;
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::maintenance_client::MaintenanceClient;
 use fairlead_proto::v1::objects_client::ObjectsClient;
+use fairlead_proto::v1::traffic_client::TrafficClient;
 use fairlead_proto::v1::{
     ApplyRequest, CanIRequest, CanIResponse, Consistency, CreateRequest, DataplaneRequest, DataplaneResponse,
-    DeleteRequest, DiagnoseRequest, DiagnoseResponse, GetRequest, HistoryRequest, HistoryResponse, ListRequest,
-    ListResponse, ObjectResponse, RequestId, RevisionsRequest, RevisionsResponse, StatusRequest, StatusResponse,
-    UpdateRequest, WaitProgrammedRequest, WaitProgrammedResponse, WatchRequest, WatchResponse, WriteOptions,
+    DeleteRequest, DiagnoseRequest, DiagnoseResponse, GetRequest, GetTrafficRequest, HistoryRequest, HistoryResponse,
+    ListRequest, ListResponse, ObjectResponse, RequestId, RevisionsRequest, RevisionsResponse, StatusRequest,
+    StatusResponse, TrafficReport, UpdateRequest, WaitProgrammedRequest, WaitProgrammedResponse, WatchRequest,
+    WatchResponse, WriteOptions,
 };
 use jiff::Timestamp;
 use std::ops::Range;
@@ -249,6 +251,15 @@ impl ServerPool {
             None => cluster_client(channel).dataplane(request).await,
             Some(_) => cluster_client(channel).reach(request).await,
         };
+        self.send(request, RequestKind::Sequential, call).await
+    }
+
+    /// Returns the nodes' counts of connections to Services.
+    ///
+    /// # Errors
+    /// Fails if the request is rejected or no server responds in time.
+    pub async fn traffic(&self, request: GetTrafficRequest) -> Result<TrafficReport, Failure> {
+        let call = async |channel, request| TrafficClient::new(channel).get_traffic(request).await;
         self.send(request, RequestKind::Sequential, call).await
     }
 

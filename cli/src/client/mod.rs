@@ -29,6 +29,7 @@ mod scope;
 mod setup;
 mod table;
 mod targets;
+mod traffic;
 mod ui;
 mod unserved;
 mod verbs;
@@ -109,6 +110,8 @@ pub enum Verb {
     Completion(about::CompletionArgs),
     /// Show the status of cluster members and nodes
     Status(status::StatusArgs),
+    /// Show the connections to Services, live: the failing ones first, and then the busiest
+    Top(verbs::top::TopArgs),
     /// Serve a read-only web page that shows the cluster, its Services and its nodes
     Ui(ui::UiArgs),
     /// Inspect the kernel rules on nodes and compare them with the desired state
@@ -230,8 +233,8 @@ impl GlobalOptions {
 /// 3 if the outcome of a write is unknown.
 pub async fn run(global: GlobalOptions, name: &str, verb: Verb, command_tree: fn() -> Command) -> ExitCode {
     let telemetry = telemetry::start_for_client(&global);
-    // `ui` polls for as long as it runs, which would make one endless trace.
-    let span = match trace::is_enabled() && !matches!(verb, Verb::Ui(_)) {
+    // `top` and `ui` poll for as long as they run, which would make one endless trace.
+    let span = match trace::is_enabled() && !matches!(verb, Verb::Top(_) | Verb::Ui(_)) {
         true => {
             tracing::info_span!(target: trace::TARGET, "cli", otel.name = format!("fairlead {name}"), otel.kind = "client")
         }
@@ -286,6 +289,7 @@ async fn dispatch(global: &GlobalOptions, verb: Verb, command_tree: fn() -> Comm
         Verb::Version(args) => about::version(global, &args).await,
         Verb::Completion(args) => about::completion(&args, command_tree()),
         Verb::Status(args) => status::run(global, &args).await,
+        Verb::Top(args) => verbs::top::run(global, &args).await,
         Verb::Ui(args) => ui::run(global, &args).await,
         Verb::Dataplane(verb) => dataplane::run(global, verb).await,
         Verb::Trace(args) => verbs::trace::run(global, &args).await,

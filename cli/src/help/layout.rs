@@ -10,7 +10,7 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ("Basic commands", &["get", "describe", "apply", "create", "edit", "delete"]),
     (
         "Troubleshooting commands",
-        &["check", "why", "status", "ui", "events", "trace", "connectivity", "dataplane", "debug"],
+        &["check", "why", "status", "top", "ui", "events", "trace", "connectivity", "dataplane", "debug"],
     ),
     ("Advanced commands", &["drain", "wait", "label", "annotate", "patch", "replace", "diff", "history", "rollback"]),
     ("Cluster management commands", &["member", "snapshot", "operator", "token", "cert", "user", "auth"]),

@@ -31,6 +31,7 @@ pub mod snapshot;
 pub mod sort;
 pub mod status;
 pub mod token;
+pub mod top;
 pub mod trace;
 pub mod wait;
 pub mod watch;

@@ -1,0 +1,156 @@
+//! The `top` command: shows the new connections to Services, as the nodes count them.
+
+mod render;
+
+use crate::client::diagnosis::findings::TextOrJson;
+use crate::client::failure::Failure;
+use crate::client::output::print;
+use crate::options::{GlobalOptions, duration};
+use clap::Args;
+use fairlead_proto::model::traffic::{DEFAULT_WINDOW_SECONDS, MAX_WINDOW_SECONDS};
+use fairlead_proto::v1::{GetTrafficRequest, TrafficReport};
+use std::io::{IsTerminal as _, Write as _};
+use std::time::Duration;
+
+/// The pause between two updates.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
+/// Moves a terminal's cursor to the top, and clears the screen.
+const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[J";
+/// The words that kubectl accepts for the kind.
+const SERVICE_WORDS: [&str; 3] = ["service", "services", "svc"];
+
+/// Flags of `top`.
+#[derive(Args, Debug)]
+pub struct TopArgs {
+    /// The word "service"; without it and a name, all Services are shown
+    kind: Option<String>,
+    /// Show this Service's endpoints and callers; NAME or NAMESPACE/NAME
+    name: Option<String>,
+    /// Print the figures once, and exit
+    #[arg(long)]
+    once: bool,
+    /// How far the figures reach back, from 1s to 1m [default: 30s]
+    #[arg(long, value_name = "DURATION", value_parser = parse_window)]
+    window: Option<u32>,
+    /// The most rows of each table; 0 shows all. JSON always has all
+    #[arg(long, default_value_t = 20)]
+    limit: usize,
+    /// Show all namespaces that you may read, even with --namespace. This is the default without it
+    #[arg(short = 'A', long)]
+    all_namespaces: bool,
+    /// Output format
+    #[arg(short, long, value_enum, default_value = "text")]
+    output: TextOrJson,
+}
+
+/// Runs `top`.
+///
+/// # Errors
+/// Fails if the arguments are invalid, or if the first request fails. Later requests are repeated while no server
+/// responds.
+pub async fn run(global: &GlobalOptions, args: &TopArgs) -> Result<(), Failure> {
+    let service = parse_service(args.kind.as_deref(), args.name.as_deref())?;
+    let session = global.session()?;
+    let is_one_namespace = !args.all_namespaces && global.namespace.as_deref().is_some_and(|name| !name.is_empty());
+    let (namespace, service) = match service {
+        Some(path) => path.split_once('/').unwrap_or((&session.namespace, path)),
+        None if is_one_namespace => (session.namespace.as_str(), ""),
+        None => ("", ""),
+    };
+    let request = GetTrafficRequest {
+        namespace: namespace.to_owned(),
+        service: service.to_owned(),
+        window_seconds: args.window.unwrap_or(DEFAULT_WINDOW_SECONDS),
+    };
+
+    show(args, &request, &session.servers.traffic(request.clone()).await?)?;
+    if args.once {
+        return Ok(());
+    }
+    loop {
+        tokio::time::sleep(REFRESH_INTERVAL).await;
+        match session.servers.traffic(request.clone()).await {
+            Ok(report) => show(args, &request, &report)?,
+            Err(failure @ Failure::Connection(_)) => {
+                // Old figures must not stay on the screen as if they were current.
+                clear_screen(args);
+                eprintln!("Warning: {}; trying again", failure.text_without_prefix());
+            }
+            Err(failure) => return Err(failure),
+        }
+    }
+}
+
+fn show(args: &TopArgs, request: &GetTrafficRequest, report: &TrafficReport) -> Result<(), Failure> {
+    let limit = if args.limit == 0 { usize::MAX } else { args.limit };
+    let mut text =
+        args.output.render_with(|| render::text(request, report, limit), || render::json(request, report))?;
+    if !args.once && args.output == TextOrJson::Text {
+        text.push('\n');
+    }
+    clear_screen(args);
+    print(&text)
+}
+
+/// Clears the terminal for the next update of a live table. Any other output is appended.
+fn clear_screen(args: &TopArgs) {
+    let mut stdout = std::io::stdout();
+    if !args.once && args.output == TextOrJson::Text && stdout.is_terminal() {
+        // The next write reports a terminal that has gone.
+        let _ = stdout.write_all(CLEAR_SCREEN).and_then(|()| stdout.flush());
+    }
+}
+
+/// Returns the Service that the arguments name, as `NAME` or `NAMESPACE/NAME`.
+fn parse_service<'a>(kind: Option<&'a str>, name: Option<&'a str>) -> Result<Option<&'a str>, Failure> {
+    let Some(first) = kind else { return Ok(None) };
+    let (kind, name) = match (first.split_once('/'), name) {
+        (Some((kind, name)), None) => (kind, Some(name)),
+        _ => (first, name),
+    };
+    if !SERVICE_WORDS.contains(&kind) {
+        return Err(Failure::local(format!(
+            "`top` shows only Services, not {first:?}; run `fairlead top` for all, or `fairlead top service NAME` for one"
+        )));
+    }
+    if let Some(name) = name.filter(|name| name.split('/').any(str::is_empty)) {
+        return Err(Failure::local(format!("{name:?} names no Service; use NAME or NAMESPACE/NAME")));
+    }
+    Ok(name)
+}
+
+fn parse_window(text: &str) -> Result<u32, String> {
+    let seconds = u32::try_from(duration::parse(text)?.as_secs()).unwrap_or(u32::MAX);
+    if (1..=MAX_WINDOW_SECONDS).contains(&seconds) {
+        return Ok(seconds);
+    }
+    Err(format!("must be from 1s to {MAX_WINDOW_SECONDS}s; use Prometheus for longer times"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn service_is_named_as_for_kubectl() {
+        for (kind, name, expected) in [
+            (None, None, Some(None)),
+            (Some("services"), None, Some(None)),
+            (Some("service"), Some("web"), Some(Some("web"))),
+            (Some("svc/web"), None, Some(Some("web"))),
+            (Some("svc"), Some("shop/web"), Some(Some("shop/web"))),
+            (Some("pods"), None, None),
+            (Some("web"), None, None),
+            (Some("svc/"), None, None),
+            (Some("svc"), Some("shop/"), None),
+            (Some("svc/web"), Some("db"), None),
+        ] {
+            assert_eq!(parse_service(kind, name).ok(), expected, "{kind:?} {name:?}");
+        }
+    }
+
+    #[test]
+    fn window_has_limits() {
+        assert_eq!(["500ms", "1s", "1m", "61s"].map(|text| parse_window(text).ok()), [None, Some(1), Some(60), None]);
+    }
+}

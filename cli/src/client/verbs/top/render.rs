@@ -1,0 +1,185 @@
+//! Renders a traffic report as tables or as JSON. Pure.
+
+use crate::client::table::Aligner;
+use crate::client::traffic::{
+    caller_kind, caller_name, describe_uncounted, endpoint_name, endpoint_share, failure_share, format_port,
+    format_rate, format_share, total,
+};
+use fairlead_proto::v1::{
+    CallerTraffic, EndpointTraffic, GetTrafficRequest, PortTraffic, TrafficFigures, TrafficReport,
+};
+use serde_json::{Value, json};
+
+/// The last columns of every table.
+const FIGURE_COLUMNS: [&str; 5] = ["CONN/S", "TOTAL", "REFUSED", "UNANSWERED", "FAILING"];
+
+/// The cells that name what was counted, and its figures.
+type Row = (Vec<String>, Option<TrafficFigures>);
+
+/// Returns the tables, each with at most `limit` rows.
+pub(super) fn text(request: &GetTrafficRequest, report: &TrafficReport, limit: usize) -> String {
+    let mut sections = vec![summary(request, report)];
+    if request.service.is_empty() {
+        let rows = report.ports.iter().map(port_row).collect();
+        sections.extend(table(&["NAMESPACE", "SERVICE", "PORT"], rows, limit));
+    } else {
+        let rows = report.endpoints.iter().map(|endpoint| endpoint_row(report, endpoint)).collect();
+        sections.extend(table(&["PORT", "ENDPOINT", "POD", "NODE", "READY", "SHARE"], rows, limit));
+        sections.extend(table(&["CALLER", "NODE"], report.callers.iter().map(caller_row).collect(), limit));
+    }
+    sections.join("\n")
+}
+
+fn summary(request: &GetTrafficRequest, report: &TrafficReport) -> String {
+    let subject = match (request.namespace.as_str(), request.service.as_str()) {
+        ("", _) => "Services".to_owned(),
+        (namespace, "") => format!("Services in namespace {namespace}"),
+        (namespace, service) => format!("{namespace}/{service}"),
+    };
+    let total = total(report);
+    let mut text = format!(
+        "Connections to {subject} in about the last {}s, on {} node(s): {}, and {} failed\n",
+        request.window_seconds,
+        report.nodes,
+        total.connections,
+        total.failures()
+    );
+    let mut warnings = describe_uncounted(report);
+    if report.truncated {
+        warnings.push("there are too many entries, so the least busy ones are left out".to_owned());
+    }
+    for warning in warnings {
+        text += &format!("Warning: {warning}\n");
+    }
+    text
+}
+
+fn port_row(port: &PortTraffic) -> Row {
+    (vec![port.namespace.clone(), port.service.clone(), format_port(port.port, &port.protocol)], port.figures)
+}
+
+fn endpoint_row(report: &TrafficReport, endpoint: &EndpointTraffic) -> Row {
+    let cells = vec![
+        format_port(endpoint.port, &endpoint.protocol),
+        endpoint_name(endpoint).to_owned(),
+        or_none(&endpoint.pod),
+        or_none(&endpoint.node),
+        endpoint.ready.to_string(),
+        format_share(endpoint_share(report, endpoint)),
+    ];
+    (cells, endpoint.figures)
+}
+
+fn caller_row(caller: &CallerTraffic) -> Row {
+    (vec![caller_name(caller), or_none(&caller.node)], caller.figures)
+}
+
+fn or_none(text: &str) -> String {
+    if text.is_empty() { "<none>".to_owned() } else { text.to_owned() }
+}
+
+/// Returns `None` if there are no rows.
+fn table(columns: &[&str], rows: Vec<Row>, limit: usize) -> Option<String> {
+    if rows.is_empty() {
+        return None;
+    }
+    let hidden = rows.len().saturating_sub(limit);
+    let mut lines = vec![columns.iter().chain(&FIGURE_COLUMNS).map(ToString::to_string).collect()];
+    for (mut cells, figures) in rows.into_iter().take(limit) {
+        let figures = figures.unwrap_or_default();
+        cells.push(format_rate(figures.connections_per_second));
+        cells.extend([figures.connections, figures.refused, figures.unanswered].map(|count| count.to_string()));
+        cells.push(format_share(failure_share(&figures)));
+        lines.push(cells);
+    }
+    let rest = if hidden == 0 { String::new() } else { format!("and {hidden} more; --limit 0 shows all\n") };
+    Some(Aligner::default().render(&lines) + &rest)
+}
+
+/// Returns the report as `-o json` prints it.
+pub(super) fn json(request: &GetTrafficRequest, report: &TrafficReport) -> Value {
+    let port = |it: &PortTraffic| {
+        let names = json!({"namespace": it.namespace, "service": it.service, "port": it.port, "protocol": it.protocol});
+        with_figures(names, it.figures)
+    };
+    let endpoint = |it: &EndpointTraffic| {
+        let names = json!({
+            "port": it.port,
+            "protocol": it.protocol,
+            "address": it.address,
+            "pod": it.pod,
+            "node": it.node,
+            "ready": it.ready,
+            "share": endpoint_share(report, it),
+        });
+        with_figures(names, it.figures)
+    };
+    let caller = |it: &CallerTraffic| {
+        let names = json!({
+            "kind": caller_kind(it),
+            "node": it.node,
+            "namespace": it.namespace,
+            "pod": it.pod,
+            "address": it.address,
+        });
+        with_figures(names, it.figures)
+    };
+    let uncounted = report.uncounted_nodes.iter().map(|it| json!({"node": it.node, "reason": it.reason}));
+    let mut value = json!({
+        "windowSeconds": request.window_seconds,
+        "nodes": report.nodes,
+        "uncountedNodes": Value::from_iter(uncounted),
+        "truncated": report.truncated,
+        "ports": Value::from_iter(report.ports.iter().map(port)),
+    });
+    if !request.service.is_empty() {
+        value["endpoints"] = report.endpoints.iter().map(endpoint).collect();
+        value["callers"] = report.callers.iter().map(caller).collect();
+    }
+    value
+}
+
+fn with_figures(mut entry: Value, figures: Option<TrafficFigures>) -> Value {
+    let figures = figures.unwrap_or_default();
+    entry["connections"] = figures.connections.into();
+    entry["refused"] = figures.refused.into();
+    entry["unanswered"] = figures.unanswered.into();
+    entry["connectionsPerSecond"] = figures.connections_per_second.into();
+    entry["failuresPerSecond"] = figures.failures_per_second.into();
+    entry
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fairlead_proto::v1::UncountedNode;
+
+    #[test]
+    fn table_is_limited_and_names_the_silent_node() {
+        let figures =
+            TrafficFigures { connections: 60, refused: 15, connections_per_second: 2.0, ..Default::default() };
+        let port = |service: &str| PortTraffic {
+            namespace: "shop".into(),
+            service: service.into(),
+            port: 80,
+            protocol: "TCP".into(),
+            figures: Some(figures),
+        };
+        let report = TrafficReport {
+            ports: vec![port("web"), port("api")],
+            uncounted_nodes: vec![UncountedNode { node: "n3".into(), reason: "the agent did not answer".into() }],
+            nodes: 3,
+            ..TrafficReport::default()
+        };
+        let request = GetTrafficRequest { window_seconds: 30, ..GetTrafficRequest::default() };
+        let expected = [
+            "Connections to Services in about the last 30s, on 3 node(s): 120, and 30 failed",
+            "Warning: connections through n3 are missing: the agent did not answer",
+            "",
+            "NAMESPACE   SERVICE   PORT     CONN/S   TOTAL   REFUSED   UNANSWERED   FAILING",
+            "shop        web       80/TCP   2.0      60      15        0            25%",
+            "and 1 more; --limit 0 shows all",
+        ];
+        assert_eq!(Vec::from_iter(text(&request, &report, 1).lines()), expected);
+    }
+}
