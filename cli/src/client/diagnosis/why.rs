@@ -1,12 +1,14 @@
 //! Diagnoses a Service for `fairlead why`. Pure.
 //!
 //! The inputs are the Service, the pods in its namespace, its endpoints and what the nodes report. The findings cover
-//! pods, replicas, ports, LoadBalancer addresses, ejected endpoints, hosts, nodes, traffic and DNS, in that order.
+//! pods, replicas, ports, LoadBalancer addresses, ejected endpoints, hosts, nodes, traffic, clients and DNS, in that
+//! order.
 //!
 //! Invariant: a diagnosis suggests exactly one next command. If any check failed, it is the hint of the first failure.
 //! The condition `ServicePathAvailable` counts last, because the findings on traffic say more.
 
 mod addresses;
+pub mod clients;
 mod dns;
 pub mod ejections;
 mod facts;
@@ -57,11 +59,16 @@ pub fn diagnose_service(facts: &ServiceFacts) -> Diagnosis {
     if !checks.spec.is_external_name() {
         findings.extend(check_dataplanes(facts, facts.revision()));
         findings.extend(check_traffic(facts));
+        findings.extend(clients::check_clients(facts));
     }
     findings.extend(check_name_resolution(facts));
     let failures = findings.iter().filter(|finding| finding.level == Level::Wrong);
     let first_failure = failures.min_by_key(|finding| finding.topic == topic::SERVICE_PATH_AVAILABLE);
-    let next = first_failure.map_or_else(|| checks.trace_command(), |finding| finding.hint.clone());
+    let next = match first_failure {
+        Some(finding) => finding.hint.clone(),
+        None if clients::are_failing(facts) => clients::top_command(facts),
+        None => checks.trace_command(),
+    };
     Diagnosis { findings, next_command: next }
 }
 

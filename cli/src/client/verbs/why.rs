@@ -17,7 +17,8 @@ use crate::options::GlobalOptions;
 use clap::Args;
 use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
-use fairlead_proto::v1::{DataplaneRequest, Kind, Object, ResolveQuery, Service};
+use fairlead_proto::model::traffic::MAX_WINDOW_SECONDS;
+use fairlead_proto::v1::{DataplaneRequest, GetTrafficRequest, Kind, Object, ResolveQuery, Service, TrafficReport};
 use serde_json::{Value, json};
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,7 +67,9 @@ async fn diagnose(session: &Session, mut facts: ServiceFacts) -> Result<(Service
     };
     let diagnosis = match service {
         Ok(service) => {
-            facts = collect_facts(session, ServiceFacts { service, ..facts }).await?;
+            let count = count_clients(session, facts.namespace.clone(), facts.name.clone());
+            let (collected, clients) = tokio::join!(collect_facts(session, ServiceFacts { service, ..facts }), count);
+            facts = ServiceFacts { clients, ..collected? };
             diagnose_service(&facts)
         }
         Err(reason) => diagnose_missing_quorum(&reason),
@@ -98,6 +101,12 @@ async fn wait_for_missing_quorum(session: &Session) -> String {
             _ => {}
         }
     }
+}
+
+/// Returns the connections of a Service's clients. Older servers cannot tell, and the diagnosis works without them.
+async fn count_clients(session: &Session, namespace: String, service: String) -> Option<Arc<TrafficReport>> {
+    let request = GetTrafficRequest { namespace, service, window_seconds: MAX_WINDOW_SECONDS };
+    session.servers.traffic(request).await.ok().map(Arc::new)
 }
 
 /// Completes `facts`, which have the name and the Service.

@@ -1,7 +1,9 @@
 //! The cluster state that a diagnosis is made from.
 
 use crate::client::diagnosis::paths::PathTests;
-use fairlead_proto::v1::{DataplaneAnswer, Endpoints, NodeProgress, Pod, Service, WaitProgrammedResponse};
+use fairlead_proto::v1::{
+    DataplaneAnswer, Endpoints, NodeProgress, Pod, Service, TrafficReport, WaitProgrammedResponse,
+};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
@@ -38,6 +40,8 @@ pub struct ServiceFacts {
     pub responses: BTreeMap<String, DataplaneAnswer>,
     /// The results of the nodes' test connections, if the nodes were asked.
     pub paths: Option<Arc<PathTests>>,
+    /// The connections of the Service's clients in the last minute, if the servers can tell.
+    pub clients: Option<Arc<TrafficReport>>,
     /// The endpoints of a headless Service after the nodes resolved its name.
     pub later_endpoints: Option<Endpoints>,
     /// The cluster's DNS domain. Empty if unknown.
