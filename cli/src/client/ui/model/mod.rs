@@ -8,6 +8,7 @@ pub mod scope;
 pub mod services;
 #[cfg(test)]
 pub mod tests;
+pub mod traffic;
 
 use super::route::Page;
 use crate::client::diagnosis::check::resolution::Expected;
@@ -22,6 +23,7 @@ use objects::Objects;
 use scope::Scope;
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use traffic::ServiceTraffic;
 
 /// How long a status counts as current. A server needs two seconds to respond while other members hang.
 const STATUS_LIFETIME_MS: i64 = 6_000;
@@ -51,6 +53,8 @@ pub struct Model {
     pub due_revision: u64,
     /// The data that is fetched only while a page needs it.
     pub details: Details,
+    /// The connections to the Service of each open page. Unlike the details, they outlast a change of server.
+    pub traffic: BTreeMap<Page, ServiceTraffic>,
 }
 
 /// The results of queries that cannot be watched. Each is absent while no page needs it, and after it has failed.

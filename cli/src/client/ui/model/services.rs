@@ -6,6 +6,7 @@ use crate::client::diagnosis::check::{Section, addresses};
 use crate::client::diagnosis::findings::{Finding, Level};
 use crate::client::diagnosis::health::{Health, first_problem};
 use crate::client::diagnosis::paths::{is_testable, service_path};
+use crate::client::diagnosis::why::clients::check_clients;
 use crate::client::diagnosis::why::nodes::outage;
 use crate::client::diagnosis::why::{ServiceFacts, check_backends, check_dataplanes, check_traffic, diagnose_service};
 use crate::client::ui::route::Page;
@@ -72,8 +73,9 @@ impl Model {
     }
 
     /// Diagnoses a Service. Returns `None` if it does not exist.
-    pub fn service_report(&self, namespace: &str, name: &str) -> Option<ServiceReport> {
-        let facts = self.service_facts(namespace, name)?;
+    pub fn service_report(&self, namespace: &str, name: &str, now: i64) -> Option<ServiceReport> {
+        let mut facts = self.service_facts(namespace, name)?;
+        facts.clients = self.traffic.get(&Page::service(namespace, name)).and_then(|it| it.report(now)).cloned();
         let mut findings = check_backends(&facts);
         let mut health = Health::of_backends(&findings);
         let has_rules = has_rules(self.objects.service(namespace, name)?);
@@ -89,6 +91,8 @@ impl Model {
             if rating.is_none() && self.status.is_some() {
                 findings.push(Finding::note("traffic has not been tested yet"));
             }
+            // These are about the last minute, so they do not change the Service's present health.
+            findings.extend(check_clients(&facts));
         }
         let resolution = self.details.resolutions.get(&Page::service(namespace, name));
         let resolution = resolution.filter(|it| it.agents == self.responding_agents()).map(|it| &it.findings);

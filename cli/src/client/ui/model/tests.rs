@@ -149,7 +149,7 @@ fn the_list_and_the_page_agree_with_why() {
         let mut model = cluster();
         fault(&mut model);
         for row in model.service_rows() {
-            let report = model.service_report("shop", row.name).unwrap();
+            let report = model.service_report("shop", row.name, 0).unwrap();
             assert_eq!([row.health, report.health], [expected[usize::from(row.name == "web")]; 2], "{problem}");
             let why = diagnose_service(&report.facts).findings;
             assert!(report.findings.iter().all(|it| it.text.starts_with("DNS") || why.contains(it)), "{why:?}");
@@ -178,7 +178,7 @@ fn results_of_an_agent_end_when_it_stops_responding() {
     let findings = vec![Finding::ok("DNS on n2: node-local DNS resolves web")];
     let resolution = Resolution { agents: model.responding_agents(), findings: findings.clone() };
     model.details.resolutions.insert(Page::service("shop", "web"), resolution);
-    let shows_result = |model: &Model| model.service_report("shop", "web").unwrap().findings.ends_with(&findings);
+    let shows_result = |model: &Model| model.service_report("shop", "web", 0).unwrap().findings.ends_with(&findings);
     assert!(shows_result(&model) && model.node_reports().iter().all(|node| node.is_reporting));
     model.details.agents = Some([("n2".to_owned(), None)].into());
     let worst = &model.node_reports()[0];
@@ -196,7 +196,7 @@ fn what_was_not_examined_is_not_healthy() {
         [object("Service", "alias", json!({"spec": {"type": "ExternalName", "externalName": "a.test"}}))],
     );
     assert_eq!(model.service_rows()[0].health, Health::Unchecked);
-    assert_eq!(model.service_report("shop", "alias").unwrap().health, Health::Unchecked);
+    assert_eq!(model.service_report("shop", "alias", 0).unwrap().health, Health::Unchecked);
 }
 
 #[test]
@@ -210,7 +210,7 @@ fn a_service_outside_the_sample_rests_on_a_sample_that_passed_but_its_page_does_
     for (outcome, left_out, expected) in cases {
         test_paths(&mut model, [Passed, outcome], left_out);
         assert_eq!(model.service_rows().iter().find(|row| row.name == "db").unwrap().health, expected);
-        assert_eq!(model.service_report("shop", "db").unwrap().health, Health::Unchecked);
+        assert_eq!(model.service_report("shop", "db", 0).unwrap().health, Health::Unchecked);
     }
 }
 

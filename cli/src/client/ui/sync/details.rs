@@ -117,7 +117,7 @@ impl Link<'_> {
     }
 
     /// Waits until the model changes or a page is opened. Confirmations change the model twice a second.
-    async fn idle(&self) {
+    pub(super) async fn idle(&self) {
         let mut changes = self.shared.subscribe();
         sleep(MIN_IDLE_TIME).await;
         let _ = timeout(EJECTIONS_INTERVAL, changes.changed()).await;

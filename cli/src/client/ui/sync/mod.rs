@@ -6,6 +6,7 @@
 mod details;
 mod permissions;
 mod progress;
+mod traffic;
 mod watches;
 
 use super::model::freshness::Connection;
@@ -160,6 +161,7 @@ impl Link<'_> {
             tokio::select! {
                 result = watching => result,
                 result = self.poll_status(), if permissions.cluster => result.map(|never| match never {}),
+                never = self.poll_traffic() => match never {},
                 never = self.poll_details(permissions.cluster) => match never {},
                 result = self.wait_for_other_permissions(permissions.clone()) => result,
             }

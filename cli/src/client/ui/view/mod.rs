@@ -12,11 +12,13 @@ mod layout;
 mod node;
 mod nodes;
 mod overview;
+mod plot;
 mod problems;
 mod service;
 mod services;
 #[cfg(test)]
 mod tests;
+mod traffic;
 
 pub use layout::{document, error_document};
 

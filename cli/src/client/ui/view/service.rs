@@ -1,8 +1,8 @@
-//! The page of one Service: findings, the diagram, the nodes' progress, history and metadata.
+//! The page of one Service: findings, the diagram, connections, the nodes' progress, history and metadata.
 
 use super::components::{MAX_TEXT_CHARS, PAGE_SIZE, card, format_date, key_values, node_link};
 use super::services::namespace_notice;
-use super::{Context, diagram};
+use super::{Context, diagram, traffic};
 use crate::client::changes::abbreviate;
 use crate::client::diagnosis::findings::Level;
 use crate::client::diagnosis::why::ServiceFacts;
@@ -24,7 +24,8 @@ pub fn render(context: &Context<'_>, namespace: &str, name: &str) -> Markup {
     let breadcrumb = html! {
         p .breadcrumb { a href=(Page::Services.path()) { "Services" } " / " a href=(list.url()) { (namespace) } }
     };
-    let (Some(report), Some(entry)) = (model.service_report(namespace, name), model.objects.service(namespace, name))
+    let (Some(report), Some(entry)) =
+        (model.service_report(namespace, name, context.now), model.objects.service(namespace, name))
     else {
         let is_visible =
             model.scope.permissions.iter().any(|it| it.covers(namespace) && it.denial(namespace).is_none());
@@ -51,6 +52,7 @@ pub fn render(context: &Context<'_>, namespace: &str, name: &str) -> Markup {
         }
         (card("findings", "Findings", &context.findings(&report.findings)))
         (diagram::render(context, entry, &report.facts))
+        @if !entry.spec().is_external_name() && !entry.spec().is_headless() { (traffic::render(context)) }
         div .columns {
             (card("history", "History", &history(context)))
             div {
