@@ -426,6 +426,28 @@ groups:
       summary: Service {{ $labels.namespace }}/{{ $labels.service }} has no ready endpoint.
       description: Its clients fail. Run `fairlead why {{ $labels.service }} -n {{ $labels.namespace }}`.
       runbook: deploy/observability/README.md#fairleadservicewithoutendpoints
+  # The worst node counts, so that a fault on one of many is not averaged away. The wait is longer than the window, so
+  # that a single burst of failures fires nothing.
+  - alert: FairleadConnectionsFail
+    expr: >-
+      max by (job, namespace, service) (clamp_max(
+        sum by (job, node, namespace, service) (rate(fairlead_service_connection_failures_total[2m]))
+        / sum by (job, node, namespace, service) (rate(fairlead_service_connections_total[2m])), 1
+      )) > 0.05
+    for: 5m
+    labels: {severity: critical}
+    annotations:
+      summary: '{{ $value | humanizePercentage }} of the connections to {{ $labels.namespace }}/{{ $labels.service }} fail on at least one node.'
+      description: Run `fairlead top service {{ $labels.service }} -n {{ $labels.namespace }}` to see the endpoints and the callers.
+      runbook: deploy/observability/README.md#fairleadconnectionsfail
+  - alert: FairleadConnectionsUncounted
+    expr: fairlead_agent_connections_uncounted == 1
+    for: 30m
+    labels: {severity: info}
+    annotations:
+      summary: Node {{ $labels.node }} does not count all connections, so their failures may go unnoticed.
+      description: '`fairlead top --once` shows the reason.'
+      runbook: deploy/observability/README.md#fairleadconnectionsuncounted
   - alert: FairleadNodeConditionFails
     expr: max by (job, node_name, condition) (fairlead_node_condition_failing and on (job, node) fairlead_raft_has_leader == 1)
     for: 5m

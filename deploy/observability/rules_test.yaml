@@ -931,6 +931,43 @@ tests:
         description: "Its clients fail. Run `fairlead why web -n shop`."
         runbook: deploy/observability/README.md#fairleadservicewithoutendpoints
   - {eval_time: 70m, alertname: FairleadServiceWithoutEndpoints}
+- name: FairleadConnectionsFail
+  interval: 15s
+  input_series:
+  - {series: 'fairlead_service_connections_total{job="fairlead",role="agent",node="w1",namespace="shop",service="web",port="80"}', values: '0+10x80'}
+  - {series: 'fairlead_service_connection_failures_total{job="fairlead",role="agent",node="w1",namespace="shop",service="web",port="80",reason="refused"}', values: '0x16 5+5x63'}
+  - {series: 'fairlead_service_connections_total{job="fairlead",role="agent",node="w2",namespace="shop",service="web",port="80"}', values: '0+1000x80'}
+  - {series: 'fairlead_service_connection_failures_total{job="fairlead",role="agent",node="w2",namespace="shop",service="web",port="80",reason="refused"}', values: '0x80'}
+  - {series: 'fairlead_service_connections_total{job="fairlead",role="agent",node="w1",namespace="shop",service="burst",port="80"}', values: '0+10x80'}
+  - {series: 'fairlead_service_connection_failures_total{job="fairlead",role="agent",node="w1",namespace="shop",service="burst",port="80",reason="refused"}', values: '0x16 10 20 30x61'}
+  - {series: 'fairlead_service_connections_total{job="fairlead",role="agent",node="w1",namespace="shop",service="restarted",port="80"}', values: '0+10x20 0+10x59'}
+  - {series: 'fairlead_service_connection_failures_total{job="fairlead",role="agent",node="w1",namespace="shop",service="restarted",port="80",reason="refused"}', values: '30x20 0x59'}
+  - {series: 'fairlead_service_connections_total{job="fairlead",role="agent",node="w1",namespace="shop",service="idle",port="80"}', values: '0x80'}
+  - {series: 'fairlead_service_connection_failures_total{job="fairlead",role="agent",node="w1",namespace="shop",service="idle",port="80",reason="refused"}', values: '0x80'}
+  alert_rule_test:
+  - {eval_time: 8m, alertname: FairleadConnectionsFail}
+  - eval_time: 11m
+    alertname: FairleadConnectionsFail
+    exp_alerts:
+    - exp_labels: {job: "fairlead", namespace: "shop", service: "web", severity: "critical"}
+      exp_annotations:
+        summary: "50% of the connections to shop/web fail on at least one node."
+        description: "Run `fairlead top service web -n shop` to see the endpoints and the callers."
+        runbook: deploy/observability/README.md#fairleadconnectionsfail
+- name: FairleadConnectionsUncounted
+  interval: 1m
+  input_series:
+  - {series: 'fairlead_agent_connections_uncounted{job="fairlead",role="agent",node="w1"}', values: '0x4 1x40'}
+  alert_rule_test:
+  - {eval_time: 30m, alertname: FairleadConnectionsUncounted}
+  - eval_time: 40m
+    alertname: FairleadConnectionsUncounted
+    exp_alerts:
+    - exp_labels: {job: "fairlead", role: "agent", node: "w1", severity: "info"}
+      exp_annotations:
+        summary: "Node w1 does not count all connections, so their failures may go unnoticed."
+        description: "`fairlead top --once` shows the reason."
+        runbook: deploy/observability/README.md#fairleadconnectionsuncounted
 - name: FairleadNodeConditionFails
   interval: 1m
   input_series:

@@ -303,6 +303,13 @@ fn prometheus_scrapes_cluster_and_evaluates_every_expression() {
         "Failing node conditions",
         "Host checks",
         "Lease expiries",
+        // An agent in dry-run mode counts no connections.
+        "New connections",
+        "Failed connections",
+        "Failing share",
+        "New connections by endpoint",
+        "Failed connections by endpoint",
+        "Failed connections by node",
     ];
     let unexpected: Vec<_> = empty_panels
         .iter()
