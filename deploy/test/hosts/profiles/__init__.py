@@ -3,6 +3,7 @@
 from deploy.test.hosts.profiles import (  # noqa: F401
     clients,
     containers,
+    counters,
     firewalls,
     links,
     networks,
