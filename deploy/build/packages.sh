@@ -34,7 +34,7 @@ for purpose in "$@"; do
       [[ $vendor == *" installed"* ]] || packages+=(docker.io runc) ;;
     dns-clients)
       packages+=(aardvark-dns bind9-dnsutils bind9-host curl dnsmasq-base gcc haproxy libc6-dev musl-tools nginx openssl systemd) ;;
-    failover) packages+=(bind9-dnsutils bird2 procps vde-switch vde-wirefilter) ;;
+    failover) packages+=(bind9-dnsutils bird2 procps prometheus vde-switch vde-wirefilter) ;;
     tools) packages+=(bind9-dnsutils curl nginx openssl util-linux) ;;
     databases) packages+=(mariadb-server patroni postgresql python3-psycopg python3-psycopg-pool python3-redis redis-sentinel redis-server) ;;
     browser) packages+=(chromium chromium-driver fonts-dejavu-core) ;;

@@ -2,6 +2,7 @@
 
 from deploy.test.failover.scenarios import (  # noqa: F401
     addresses,
+    alerts,
     conflicts,
     endpoints,
     false_alarms,
