@@ -4,7 +4,7 @@
 
 use super::{MAX_LISTED, ServiceFacts};
 use crate::client::diagnosis::findings::Finding;
-use crate::client::traffic::{caller_name, describe_uncounted, endpoint_name, failure_share, share, total};
+use crate::client::traffic::{caller_name, describe_uncounted, failure_share, share, total};
 use fairlead_proto::model::annotations::SCHEDULER;
 use fairlead_proto::v1::{Endpoint, Service, TrafficFigures, TrafficReport};
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,7 +61,10 @@ fn failure_details(report: &TrafficReport) -> Vec<String> {
         let figures = figures.filter(|figures| figures.failures() > 0)?;
         Some(format!("{subject}: {}", describe_failures(&figures)))
     };
-    let endpoints = report.endpoints.iter().map(|it| (format!("to {}", endpoint_name(it)), it.figures));
+    let endpoints = report.endpoints.iter().map(|it| match it.address.as_str() {
+        "" => ("for lack of an endpoint".to_owned(), it.figures),
+        address => (format!("to {address}"), it.figures),
+    });
     let callers = report.callers.iter().map(|it| (format!("from {}", caller_name(it)), it.figures));
     let endpoints = endpoints.filter_map(describe).take(MAX_LISTED);
     endpoints.chain(callers.filter_map(describe).take(MAX_LISTED)).collect()

@@ -77,7 +77,7 @@ fn last_minute(report: &TrafficReport) -> Markup {
 fn figure_cells(figures: Option<TrafficFigures>, share: f64) -> Markup {
     let TrafficFigures { connections, refused, unanswered, .. } = figures.unwrap_or_default();
     html! {
-        td .share { meter value=(format!("{share:.3}")) aria-hidden="true" {} " " (format_share(share)) }
+        td .share { progress value=(format!("{share:.3}")) aria-hidden="true" {} " " (format_share(share)) }
         td { (connections) }
         td .failed[refused > 0] { (refused) }
         td .failed[unanswered > 0] { (unanswered) }
