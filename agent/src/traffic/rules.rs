@@ -195,7 +195,8 @@ impl Planner {
             Family::V6 => "icmpv6 type destination-unreachable icmpv6 code { admin-prohibited, port-unreachable }",
         };
         let classify = vec![
-            "tcp flags & (syn | rst) == syn goto count-tcp-answers".to_owned(),
+            // An endpoint that has the port in TIME_WAIT answers with a plain ACK, and the client starts again at once.
+            "tcp flags & rst == 0 goto count-tcp-answers".to_owned(),
             // This host's own rejection passes a second hook if the client is on this host too.
             "ct status & confirmed != confirmed meta iif != 0 return".to_owned(),
             "tcp flags & rst == rst goto count-tcp-refusals".to_owned(),

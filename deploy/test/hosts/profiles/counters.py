@@ -4,6 +4,7 @@ import ipaddress
 import json
 import operator
 import re
+import socket
 import time
 from collections import Counter
 from dataclasses import replace
@@ -17,9 +18,9 @@ from deploy.test.hosts import diagnosis
 from deploy.test.hosts.case import REMOTE_PORT, only
 from deploy.test.hosts.catalog import PROFILES, profile
 from deploy.test.hosts.engines import Docker, labels, publish
-from deploy.test.hosts.traffic import send
+from deploy.test.hosts.traffic import ANSWER_SECONDS, listen, send
 
-CLOSED_PORT, DROPPED_PORT = 8082, 8083
+CLOSED_PORT, DROPPED_PORT, CLOSING_PORT = 8082, 8083, 8084
 METRICS_FLAG = f"--listen-metrics=0.0.0.0:{AGENT_METRICS_PORT}"
 TABLE = "fairlead-outlier"
 MAX_KEYS = 16384
@@ -110,6 +111,7 @@ def counters(case):
     if not case.short:
         survive_repairs(case, good)
         survive_an_erased_mark(case, good)
+        reuse_ports(case)
         fill_the_set(case, good)
     name_a_silent_node(case)
     case.cluster.api(f"{DEFAULT_NAMESPACE}/services/good", method="DELETE")
@@ -191,6 +193,27 @@ def survive_an_erased_mark(case, service):
     paths = tcp(case.to_cluster_ip(case.n1, service)) * 10
     expect_added(case, "an erased mark makes no connection look unanswered", service.name, paths, {"80": 20})
     case.n1.run("nft", "delete table inet uplinks")
+
+
+def reuse_ports(case):
+    """A backend that closes first keeps each port in TIME_WAIT, and masquerading soon chooses one of those again."""
+    listener = listen(case.n2, CLOSING_PORT)
+    write_workload(case.n2, "closing", CLOSING_PORT)
+    (service,) = case.cluster.create_services("closing", families=(4,))
+    case.eventually("the endpoint", lambda: differs(len(case.cluster.endpoints(service)), 1))
+    case.cluster.program_a_change()
+    count = 100 if case.in_vm else 4000
+    for _ in range(count):
+        with case.lan.socket(4, socket.SOCK_STREAM) as client:
+            client.settimeout(ANSWER_SECONDS)
+            client.connect((case.n1.ip[4], service.node_port))
+            listener.accept()[0].close()
+            client.recv(1)
+    time.sleep(QUIET_SECONDS)
+    found = +totals(case, "closing")
+    case.expect(
+        "a port in TIME_WAIT is no failure", [] if list(found) == ["80"] and found["80"] >= count else [str(found)]
+    )
 
 
 def fill_the_set(case, service):
