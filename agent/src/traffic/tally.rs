@@ -1,7 +1,8 @@
 //! Turns readings of the kernel's counters into the connections and failures since the previous reading. Pure.
 //!
 //! The kernel cannot count a reply that never comes. The unanswered attempts of a flow are therefore those that exceed
-//! its replies, once they have had [`ANSWER_TIME`].
+//! its replies even after [`ANSWER_TIME`]. Replies to newer attempts can hide some until the flow pauses, but an
+//! attempt that is answered in time never counts.
 
 use crate::plan::service::Protocol;
 use std::collections::BTreeMap;
@@ -83,7 +84,7 @@ struct Seen {
     updated_at: Instant,
 }
 
-/// At least this many attempts have been open in every reading since a time.
+/// The attempts that were open at a time, less all replies since then.
 #[derive(Clone, Copy)]
 struct Waiting {
     attempts: i64,
@@ -130,40 +131,34 @@ impl FlowState {
         let added =
             current.packets - previous.filter(|previous| current.continues(previous)).map_or(0, |it| it.packets);
         let signed = i64::try_from(added).unwrap_or(0);
-        match counter.stage {
-            Stage::Attempt => {
-                self.new.connections += added;
-                self.open += signed;
-            }
-            Stage::Answer => self.open -= signed,
-            Stage::Refusal => {
-                self.new.refused += added;
-                self.open -= signed;
-            }
+        if counter.stage == Stage::Attempt {
+            self.new.connections += added;
+            self.open += signed;
+            return;
+        }
+        if counter.stage == Stage::Refusal {
+            self.new.refused += added;
+        }
+        self.open -= signed;
+        if let Some(waiting) = &mut self.waiting {
+            waiting.attempts -= signed;
         }
     }
 
     /// Returns how many of the open attempts have had their time, and closes them.
     fn take_unanswered(&mut self, now: Instant) -> u64 {
         let is_old = |seen: &Option<Seen>| seen.is_none_or(|seen| now >= seen.updated_at + ANSWER_TIME);
-        let mut overdue = 0;
-        if is_old(&self.seen[Stage::Attempt as usize]) {
-            overdue = self.open;
-        } else if let Some(waiting) = &mut self.waiting {
-            // While attempts keep coming, some are always under way. Only a lasting excess is a failure.
-            waiting.attempts = waiting.attempts.min(self.open);
-            if now >= waiting.since + ANSWER_TIME {
-                overdue = waiting.attempts;
-            }
-        }
-        let overdue = overdue.max(0);
+        let waited = self.waiting.take_if(|waiting| now >= waiting.since + ANSWER_TIME || waiting.attempts <= 0);
+        let overdue = if is_old(&self.seen[Stage::Attempt as usize]) {
+            self.waiting = None;
+            self.open.max(0)
+        } else {
+            waited.map_or(0, |waiting| waiting.attempts.max(0))
+        };
         self.open -= overdue;
         if self.seen.iter().all(is_old) {
             // Answers that came too late must not hide future failures.
             self.open = 0;
-        }
-        if overdue > 0 || self.open <= 0 {
-            self.waiting = None;
         }
         if self.open > 0 {
             self.waiting.get_or_insert(Waiting { attempts: self.open, since: now });
@@ -243,6 +238,22 @@ mod tests {
         // An attempt came between the dumps of the two sets.
         assert_eq!(flow.read(40, &[(Attempt, 300, 30), (Answer, 301, 40)]), [0, 0, 0]);
         assert_eq!(flow.read(50, &[(Attempt, 301, 40), (Answer, 301, 40)]), [1, 0, 0]);
+    }
+
+    #[test]
+    fn attempts_that_are_always_under_way_on_a_slow_link_are_no_failures() {
+        let mut flow = Readings::new(Protocol::Tcp);
+        for now in 10..30 {
+            assert_eq!(flow.read(now, &[(Attempt, 50 * now, now), (Answer, 50 * now - 15, now)])[2], 0, "{now}");
+        }
+    }
+
+    #[test]
+    fn share_of_failures_shows_while_the_other_attempts_are_answered() {
+        let mut flow = Readings::new(Protocol::Tcp);
+        let mut read = |now| flow.read(now, &[(Attempt, 50 * now, now), (Answer, 40 * now, now)])[2];
+        let unanswered: Vec<u64> = (1..=8).map(|step| read(2 * step)).collect();
+        assert_eq!(unanswered, [0, 0, 0, 0, 0, 20, 20, 20]);
     }
 
     #[test]

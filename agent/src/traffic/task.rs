@@ -26,13 +26,11 @@ use tokio::time::sleep_until;
 /// The pause between two readings that nobody has asked for.
 const IDLE_PAUSE: Pause = Pause { shortest: Duration::from_secs(10), per_cost: 500 };
 /// The same while attempts wait for their answer.
-const WAITING_PAUSE: Pause = Pause { shortest: ANSWER_TIME, per_cost: 100 };
+const WAITING_PAUSE: Pause = Pause { shortest: ANSWER_TIME, per_cost: 300 };
 /// A request within this pause is answered from the previous reading.
 const REQUEST_PAUSE: Pause = Pause { shortest: Duration::from_millis(500), per_cost: 20 };
 /// The longest pause, in which no counter can both count and expire.
 const MAX_PAUSE: Duration = Duration::from_secs(60);
-/// Replies are read this long after the latest attempt, so that those on their way are included.
-const REPLY_DELAY: Duration = Duration::from_millis(200);
 /// The shortest time between two looks at the changes of the view.
 const VIEW_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -88,10 +86,10 @@ pub(super) async fn run(context: Context, tables: CounterTables, mut requests: m
         };
         tokio::select! {
             request = requests.recv() => match request {
-                Some(request) => reader.answer(request).await,
+                Some(request) => reader.answer(request),
                 None => return,
             },
-            () = sleep_until(reader.next_reading_at().into()) => reader.read().await,
+            () = sleep_until(reader.next_reading_at().into()) => reader.read(),
             () = view_changed => {
                 reader.follow_view();
                 next_view_at = Instant::now() + VIEW_INTERVAL;
@@ -127,9 +125,9 @@ impl Reader {
         self.end_of(if is_waiting { &WAITING_PAUSE } else { &IDLE_PAUSE })
     }
 
-    async fn answer(&mut self, request: Request) {
+    fn answer(&mut self, request: Request) {
         if Instant::now() >= self.end_of(&REQUEST_PAUSE) {
-            self.read().await;
+            self.read();
         }
         // A caller that has given up needs no answer.
         match request {
@@ -180,20 +178,14 @@ impl Reader {
     }
 
     /// Reads the counters, and adds what is new to the totals and the history.
-    async fn read(&mut self) {
+    fn read(&mut self) {
         let installations = self.tables.installations();
         self.forget_replaced_tables(&installations);
         let started = Instant::now();
         let mut counters: BTreeMap<Family, Vec<Counter>> =
             self.tallies.keys().map(|family| (*family, Vec::new())).collect();
+        // In this order, every attempt that was answered in time has its reply in the reading.
         self.read_sets(&ATTEMPT_SETS, &mut counters);
-        let mut cost = started.elapsed();
-
-        let latest_attempt = counters.values().flatten().map(|counter| counter.updated_at).max();
-        if let Some(latest_attempt) = latest_attempt {
-            sleep_until((latest_attempt + REPLY_DELAY).into()).await;
-        }
-        let resumed = Instant::now();
         self.read_sets(&REPLY_SETS, &mut counters);
 
         let mut flows = Vec::new();
@@ -206,8 +198,8 @@ impl Reader {
         }
         let facts = self.follow_view();
         self.history.push(self.services.record(flows, &facts), started);
-        cost += resumed.elapsed();
-        (self.read_at, self.cost) = (started, cost);
+        self.read_at = started;
+        self.cost = started.elapsed();
         metrics::gauge!("fairlead_agent_connections_uncounted").set(u8::from(self.problem.is_some()));
     }
 
