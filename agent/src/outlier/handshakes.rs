@@ -74,6 +74,8 @@ pub(super) struct HandshakeTable {
     counters: CounterTables,
     /// The table with counters, and the scope that it was planned for.
     planned: Option<(Arc<Scope>, Table)>,
+    /// The kernel's handle of the table that was last written from here.
+    own_handle: Option<u64>,
     /// Until this time, the table is installed without the counters.
     retry_counters_at: Option<Instant>,
     /// `None` while the table is not installed.
@@ -83,7 +85,16 @@ pub(super) struct HandshakeTable {
 impl HandshakeTable {
     pub fn new(inventory: &Inventory, counters: CounterTables, family: Family, is_ipvs: bool) -> Self {
         let keeper = TableKeeper::new(inventory, family.into(), OUTLIER_TABLE);
-        Self { family, is_ipvs, keeper, counters, planned: None, retry_counters_at: None, socket: None }
+        Self {
+            family,
+            is_ipvs,
+            keeper,
+            counters,
+            planned: None,
+            own_handle: None,
+            retry_counters_at: None,
+            socket: None,
+        }
     }
 
     /// Installs or repairs the table.
@@ -109,10 +120,15 @@ impl HandshakeTable {
             self.planned.take_if(|(planned_for, _)| !Arc::ptr_eq(planned_for, scope));
             let (_, table) =
                 self.planned.get_or_insert_with(|| (scope.clone(), plan(self.family, self.is_ipvs, Some(scope))));
-            match self.keeper.sync(Some(table)) {
-                Ok(()) => Installation::Counting { since: self.keeper.replaced_at() },
-                Err(error) => Installation::Failed(error.to_string()),
+            let replaced_at = self.keeper.replaced_at();
+            if let Err(error) = self.keeper.sync(Some(table)) {
+                return Installation::Failed(error.to_string());
             }
+            if self.keeper.replaced_at() != replaced_at {
+                let handle = NftSocket::open().and_then(|mut socket| socket.table_handle(self.family, OUTLIER_TABLE));
+                self.own_handle = handle.ok();
+            }
+            Installation::Counting { own_handle: self.own_handle }
         })
     }
 

@@ -5,23 +5,23 @@ use crate::plan::Family;
 use fairlead_proto::lock::MutexExt as _;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex};
-use std::time::Instant;
 
 /// What each family's counters should cover, and whether they are installed. Clones share the state.
 #[derive(Clone, Default)]
 pub(crate) struct CounterTables {
     /// Has the families with Services.
     scopes: Arc<Mutex<BTreeMap<Family, Arc<Scope>>>>,
-    /// Locked while a table is written, so that a reader can tell whether one was replaced during its reading.
+    /// Locked while a table is written, so that a reader does not take the new table for another program's.
     installations: Arc<Mutex<BTreeMap<Family, Installation>>>,
 }
 
 /// The result of installing a family's counters.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Installation {
-    /// The counters started at zero at this time.
     Counting {
-        since: Option<Instant>,
+        /// The handle of the table whose counters started at zero. One with another handle was loaded from a saved
+        /// ruleset, together with its old counts.
+        own_handle: Option<u64>,
     },
     Failed(String),
 }

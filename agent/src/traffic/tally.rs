@@ -118,6 +118,13 @@ impl Tally {
         changed
     }
 
+    /// Takes a reading whose counts are history, so that only later ones are returned.
+    pub fn skip(&mut self, counters: impl IntoIterator<Item = Counter>) {
+        for Counter { flow, stage, packets, updated_at } in counters {
+            self.flows.entry(flow).or_default().seen[stage as usize] = Some(Seen { packets, updated_at });
+        }
+    }
+
     /// Returns whether a reading after [`ANSWER_TIME`] may find attempts to be unanswered.
     pub fn has_open_attempts(&self) -> bool {
         self.flows.values().any(|state| state.waiting.is_some())

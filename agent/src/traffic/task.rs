@@ -6,7 +6,7 @@ use super::prometheus;
 use super::rules::{ATTEMPT_SETS, CounterSet, REPLY_SETS, Scope};
 use super::services::Services;
 use super::tables::{CounterTables, Installation};
-use super::tally::{ANSWER_TIME, Counter, TIMEOUT, Tally};
+use super::tally::{ANSWER_TIME, Counter, Counts, Flow, TIMEOUT, Tally};
 use crate::kernel::linux::NftSocket;
 use crate::plan::host::OUTLIER_TABLE;
 use crate::plan::{Family, NodeFacts};
@@ -60,8 +60,8 @@ struct Reader {
     changes: Subscription,
     tables: CounterTables,
     socket: Option<NftSocket>,
-    /// The tally of each installed table, and the installation that it belongs to.
-    tallies: BTreeMap<Family, (Installation, Tally)>,
+    /// The handle and the tally of each family's table.
+    tallies: BTreeMap<Family, (u64, Tally)>,
     services: Services,
     callers: Callers,
     history: History,
@@ -180,73 +180,80 @@ impl Reader {
     /// Reads the counters, and adds what is new to the totals and the history.
     fn read(&mut self) {
         let installations = self.tables.installations();
-        self.forget_replaced_tables(&installations);
         let started = Instant::now();
-        let mut counters: BTreeMap<Family, Vec<Counter>> =
-            self.tallies.keys().map(|family| (*family, Vec::new())).collect();
-        // In this order, every attempt that was answered in time has its reply in the reading.
-        self.read_sets(&ATTEMPT_SETS, &mut counters);
-        self.read_sets(&REPLY_SETS, &mut counters);
-
+        let facts = self.follow_view();
         let mut flows = Vec::new();
-        // Attempts from one table and replies from its successor would look like failures.
-        if self.tables.installations() == installations {
-            for (family, (_, tally)) in &mut self.tallies {
-                let Some(counters) = counters.remove(family) else { continue };
-                flows.extend(tally.advance(counters, started));
+        self.problem = None;
+        for (family, installation) in installations {
+            let result = match installation {
+                Installation::Counting { own_handle } => {
+                    let read = self.read_family(family, own_handle, started);
+                    read.map_err(|error| format!("the counters cannot be read: {error}"))
+                }
+                Installation::Failed(_) => Err("counting needs nftables; see the agent's log".to_owned()),
+            };
+            match result {
+                Ok(new) => flows.extend(new),
+                Err(problem) if self.services.uses(family) => self.problem = Some(problem),
+                // A table that is lost after its family's last Service is not installed again.
+                Err(_) => {}
             }
         }
-        let facts = self.follow_view();
         self.history.push(self.services.record(flows, &facts), started);
         self.read_at = started;
         self.cost = started.elapsed();
         metrics::gauge!("fairlead_agent_connections_uncounted").set(u8::from(self.problem.is_some()));
     }
 
-    /// Starts a new tally for each table whose counters have started at zero, and notes a table that cannot count.
-    fn forget_replaced_tables(&mut self, installations: &BTreeMap<Family, Installation>) {
-        self.problem = None;
-        self.tallies.retain(|family, (installation, _)| installations.get(family) == Some(installation));
-        for (family, installation) in installations {
-            match installation {
-                Installation::Counting { .. } => {
-                    self.tallies.entry(*family).or_insert_with(|| (installation.clone(), Tally::default()));
-                }
-                Installation::Failed(_) => {
-                    self.problem = Some("counting needs nftables; see the agent's log".to_owned());
-                }
-            }
-        }
-    }
-
-    /// Adds the elements of `sets` to the `counters` of each family. Drops a family whose sets cannot all be read, because
-    /// half of a reading would look like unanswered attempts.
-    fn read_sets(&mut self, sets: &[CounterSet], counters: &mut BTreeMap<Family, Vec<Counter>>) {
-        counters.retain(|&family, counters| {
-            let Err(error) = sets.iter().try_for_each(|set| self.read_set(family, *set, counters)) else { return true };
-            // A table that is lost after its family's last Service is not installed again.
-            if self.services.uses(family) {
-                self.problem = Some(format!("the counters cannot be read: {error}"));
-            }
-            false
-        });
-    }
-
-    fn read_set(&mut self, family: Family, set: CounterSet, counters: &mut Vec<Counter>) -> io::Result<()> {
+    /// Returns what one family's table has counted since the previous reading.
+    fn read_family(
+        &mut self,
+        family: Family,
+        own_handle: Option<u64>,
+        now: Instant,
+    ) -> io::Result<Vec<(Flow, Counts)>> {
         // After an error the socket may hold the rest of a dump, so it is not kept.
         let mut socket = self.socket.take().map_or_else(NftSocket::open, Ok)?;
-        let before = counters.len();
-        socket.visit_expiring(family, OUTLIER_TABLE, set.name, |element| {
-            let now = Instant::now();
-            let updated_at = now.checked_sub(TIMEOUT.saturating_sub(element.remaining_lifetime)).unwrap_or(now);
-            if let Some(flow) = set.parse_key(family, element.key) {
-                counters.push(Counter { flow, stage: set.stage, packets: element.packets, updated_at });
+        let handle = socket.table_handle(family, OUTLIER_TABLE)?;
+        let mut counters = Vec::new();
+        // In this order, every attempt that was answered in time has its reply in the reading.
+        for set in ATTEMPT_SETS.into_iter().chain(REPLY_SETS) {
+            let elements = read_set(&mut socket, family, set)?;
+            if set.is_full(elements.len()) {
+                self.problem = Some("there are more pairs of clients and endpoints than a node can count".to_owned());
             }
-        })?;
-        self.socket = Some(socket);
-        if set.is_full(counters.len() - before) {
-            self.problem = Some("there are more pairs of clients and endpoints than a node can count".to_owned());
+            counters.extend(elements);
         }
-        Ok(())
+        let is_same_table = socket.table_handle(family, OUTLIER_TABLE)? == handle;
+        self.socket = Some(socket);
+        // Attempts from one table and replies from its successor would look like failures.
+        if !is_same_table {
+            return Ok(Vec::new());
+        }
+
+        if let Some((_, tally)) = self.tallies.get_mut(&family).filter(|(known, _)| *known == handle) {
+            return Ok(tally.advance(counters, now));
+        }
+        let mut tally = Tally::default();
+        let mut flows = Vec::new();
+        if own_handle == Some(handle) {
+            flows = tally.advance(counters, now);
+        } else {
+            tally.skip(counters);
+        }
+        self.tallies.insert(family, (handle, tally));
+        Ok(flows)
     }
+}
+
+fn read_set(socket: &mut NftSocket, family: Family, set: CounterSet) -> io::Result<Vec<Counter>> {
+    let mut counters = Vec::new();
+    socket.visit_expiring(family, OUTLIER_TABLE, set.name, |element| {
+        let now = Instant::now();
+        let updated_at = now.checked_sub(TIMEOUT.saturating_sub(element.remaining_lifetime)).unwrap_or(now);
+        if let Some(flow) = set.parse_key(family, element.key) {
+            counters.push(Counter { flow, stage: set.stage, packets: element.packets, updated_at });
+        }
+    })?;
+    Ok(counters)
 }

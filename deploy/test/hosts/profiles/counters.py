@@ -167,11 +167,14 @@ def count_exactly(case, good, closed, dropped, empty):
 
 def survive_repairs(case, service):
     paths = tcp(case.to_cluster_ip(case.n1, service))
-    saved = case.n1.run("nft", "list", "ruleset").stdout
-    result = case.n1.run("nft", "--check", "-f", "-", stdin="flush ruleset\n" + saved, check=False)
-    # nft lists the rules of iptables in a form that it cannot read.
-    if case.mode == "nftables":
-        case.expect("a saved ruleset with counters loads", result.output.splitlines() if result.returncode else [])
+    saved = "".join(case.n1.run("nft", "list", "table", keyword, TABLE).stdout for keyword in ("ip", "ip6"))
+    expect_added(case, "counting goes on", service.name, paths, {"80": 2})
+    before = totals(case, service.name)
+    case.n1.run("nft", "-f", "-", stdin=f"delete table ip {TABLE}\ndelete table ip6 {TABLE}\n{saved}")
+    time.sleep(QUIET_SECONDS)
+    case.expect("loading a saved ruleset counts nothing again", differs(totals(case, service.name), before))
+    expect_added(case, "counting goes on after that", service.name, paths, {"80": 2})
+
     before = totals(case, service.name)
     for keyword in ("ip", "ip6"):
         case.n1.run("nft", "delete", "table", keyword, TABLE)

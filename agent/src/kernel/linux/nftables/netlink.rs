@@ -191,6 +191,20 @@ impl NftSocket {
         Ok(())
     }
 
+    /// Returns the number by which the kernel knows a table. A table that is deleted and added again gets a new one.
+    ///
+    /// # Errors
+    /// The dump fails. The error kind is `NotFound` if the table does not exist.
+    pub fn table_handle(&mut self, family: Family, table: &str) -> io::Result<u64> {
+        const NFT_MSG_GETTABLE: u16 = 1;
+        const NFTA_TABLE_NAME: u16 = 1;
+        const NFTA_TABLE_HANDLE: u16 = 4;
+        let tables = self.list(family, NFT_MSG_GETTABLE, None)?;
+        let found = tables.iter().find(|fields| parse_string(find_attribute(fields, NFTA_TABLE_NAME)) == table);
+        let handle = find_attribute(found.ok_or(io::ErrorKind::NotFound)?, NFTA_TABLE_HANDLE);
+        Ok(handle.try_into().map_or(0, u64::from_be_bytes))
+    }
+
     /// Returns the attributes of every table, chain, rule or set. `message` is the number of the `NFT_MSG_GET*`
     /// message.
     ///
