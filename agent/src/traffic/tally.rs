@@ -15,6 +15,9 @@ pub(super) const TIMEOUT: Duration = Duration::from_secs(150);
 /// An attempt is unanswered after this long. A client whose first SYN was lost has repeated it by then.
 pub(super) const ANSWER_TIME: Duration = Duration::from_secs(2);
 
+/// The time of a counter's last packet is only as exact as the kernel's tick and the speed of a dump.
+const TIME_ERROR: Duration = Duration::from_millis(100);
+
 /// All connections of one client to one frontend that went to the same endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct Flow {
@@ -111,7 +114,7 @@ impl Tally {
                 changed.push((*flow, counts));
             }
             for seen in &mut state.seen {
-                seen.take_if(|seen| now > seen.updated_at + TIMEOUT + ANSWER_TIME);
+                seen.take_if(|seen| now >= seen.expired_by());
             }
             state.seen.iter().any(Option::is_some)
         });
@@ -125,9 +128,14 @@ impl Tally {
         }
     }
 
-    /// Returns whether a reading after [`ANSWER_TIME`] may find attempts to be unanswered.
-    pub fn has_open_attempts(&self) -> bool {
-        self.flows.values().any(|state| state.waiting.is_some())
+    /// Returns when the next reading should be made: open attempts may be unanswered by then, or a counter expires.
+    /// One that expires and starts again between two readings can look as if it had gone on counting.
+    pub fn next_event(&self) -> Option<Instant> {
+        let events = self.flows.values().flat_map(|state| {
+            let expiries = state.seen.iter().flatten().map(|seen| seen.expired_by());
+            expiries.chain(state.waiting.map(|waiting| waiting.since + ANSWER_TIME))
+        });
+        events.min()
     }
 }
 
@@ -175,6 +183,10 @@ impl FlowState {
 }
 
 impl Seen {
+    fn expired_by(self) -> Instant {
+        self.updated_at + TIMEOUT + TIME_ERROR
+    }
+
     /// Returns `false` if the counter has expired and started again since `previous`.
     fn continues(self, previous: &Self) -> bool {
         // The times are only as exact as a dump is fast, but a new counter is younger by a whole timeout.
@@ -221,10 +233,10 @@ mod tests {
         let mut flow = Readings::new(Protocol::Tcp);
         let counters = [(Attempt, 90, 10), (Answer, 50, 5), (Refusal, 30, 6)];
         assert_eq!(flow.read(11, &counters), [90, 30, 0]);
-        assert!(flow.tally.has_open_attempts());
+        assert_eq!(flow.tally.next_event(), Some(flow.start + Duration::from_secs(13)));
         assert_eq!(flow.read(13, &counters), [0, 0, 10]);
         assert_eq!(flow.read(20, &counters), [0, 0, 0]);
-        assert!(!flow.tally.has_open_attempts());
+        assert_eq!(flow.tally.next_event(), Some(flow.start + Duration::from_secs(5) + TIMEOUT + TIME_ERROR));
     }
 
     #[test]
@@ -279,7 +291,9 @@ mod tests {
         assert_eq!(flow.read(30, &[(Attempt, 5, 5), (Attempt, 5, 5)]), [0, 0, 0]);
         assert_eq!(flow.read(160, &[(Attempt, 5, 158)]), [5, 0, 0], "expired, and at the same value again");
         assert_eq!(flow.read(312, &[(Attempt, 2, 310)]), [2, 0, 0]);
-        flow.read(500, &[]);
+        assert_eq!(flow.read(461, &[]), [0, 0, 0]);
+        assert_eq!(flow.read(470, &[(Attempt, 8, 462)]), [8, 0, 0], "seen to expire");
+        flow.read(700, &[]);
         assert!(flow.tally.flows.is_empty());
     }
 

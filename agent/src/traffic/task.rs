@@ -25,8 +25,8 @@ use tokio::time::sleep_until;
 
 /// The pause between two readings that nobody has asked for.
 const IDLE_PAUSE: Pause = Pause { shortest: Duration::from_secs(10), per_cost: 500 };
-/// The same while attempts wait for their answer.
-const WAITING_PAUSE: Pause = Pause { shortest: ANSWER_TIME, per_cost: 300 };
+/// The shortest such pause, if a tally needs a reading sooner.
+const EVENT_PAUSE: Pause = Pause { shortest: ANSWER_TIME, per_cost: 300 };
 /// A request within this pause is answered from the previous reading.
 const REQUEST_PAUSE: Pause = Pause { shortest: Duration::from_millis(500), per_cost: 20 };
 /// The longest pause, in which no counter can both count and expire.
@@ -68,6 +68,8 @@ struct Reader {
     /// Why connections may be missing from the latest reading.
     problem: Option<String>,
     read_at: Instant,
+    /// The earliest time at which a tally needs a reading.
+    next_event: Option<Instant>,
     /// The time that the latest reading has kept this thread busy.
     cost: Duration,
 }
@@ -112,6 +114,7 @@ impl Reader {
             history: History::new(now),
             problem: None,
             read_at: now,
+            next_event: None,
             cost: Duration::ZERO,
         }
     }
@@ -121,8 +124,8 @@ impl Reader {
     }
 
     fn next_reading_at(&self) -> Instant {
-        let is_waiting = self.tallies.values().any(|(_, tally)| tally.has_open_attempts());
-        self.end_of(if is_waiting { &WAITING_PAUSE } else { &IDLE_PAUSE })
+        let regular = self.end_of(&IDLE_PAUSE);
+        self.next_event.map_or(regular, |event| event.max(self.end_of(&EVENT_PAUSE)).min(regular))
     }
 
     fn answer(&mut self, request: Request) {
@@ -196,10 +199,11 @@ impl Reader {
                 Ok(new) => flows.extend(new),
                 Err(problem) if self.services.uses(family) => self.problem = Some(problem),
                 // A table that is lost after its family's last Service is not installed again.
-                Err(_) => {}
+                Err(_) => drop(self.tallies.remove(&family)),
             }
         }
         self.history.push(self.services.record(flows, &facts), started);
+        self.next_event = self.tallies.values().filter_map(|(_, tally)| tally.next_event()).min();
         self.read_at = started;
         self.cost = started.elapsed();
         metrics::gauge!("fairlead_agent_connections_uncounted").set(u8::from(self.problem.is_some()));
