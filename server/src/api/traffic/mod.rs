@@ -10,6 +10,7 @@ use crate::api::guard::caller;
 use crate::api::status;
 use crate::machine::State;
 use crate::pki::Identity;
+use crate::sync::view_items::service_item;
 use fairlead_proto::model::Key;
 use fairlead_proto::model::traffic::{DEFAULT_WINDOW_SECONDS, MAX_WINDOW_SECONDS};
 use fairlead_proto::v1::{DataplaneRequest, GetTrafficRequest, Kind, TrafficQuery, TrafficReport, traffic_server};
@@ -48,8 +49,12 @@ fn build_query(state: &State, identity: &Identity, request: GetTrafficRequest) -
     } else {
         Key::new(Kind::Service, namespace.as_str(), service.as_str())
     };
-    if !state.has(&key) {
-        return Err(status::not_found(&key, state.revision()));
+    let object = state.get(&key).ok_or_else(|| status::not_found(&key, state.revision()))?;
+    if object.as_service().is_some_and(|service| service_item(service).is_none()) {
+        return Err(status::bad_request(format!(
+            "the connections of service {service:?} are not counted, because they pass no rule of Fairlead: it is \
+             headless, an ExternalName, or left to another proxy"
+        )));
     }
     Ok(TrafficQuery { namespaces: vec![namespace], service, window_seconds })
 }

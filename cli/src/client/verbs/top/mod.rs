@@ -4,6 +4,7 @@ mod render;
 
 use crate::client::diagnosis::findings::TextOrJson;
 use crate::client::failure::Failure;
+use crate::client::kinds::Resource;
 use crate::client::output::print;
 use crate::options::{GlobalOptions, duration};
 use clap::Args;
@@ -57,6 +58,10 @@ pub async fn run(global: &GlobalOptions, args: &TopArgs) -> Result<(), Failure> 
         None if is_one_namespace => (session.namespace.as_str(), ""),
         None => ("", ""),
     };
+    if is_one_namespace && namespace != session.namespace {
+        let flag = &session.namespace;
+        return Err(Failure::local(format!("the Service is in namespace {namespace:?}, but --namespace is {flag:?}")));
+    }
     let request = GetTrafficRequest {
         namespace: namespace.to_owned(),
         service: service.to_owned(),
@@ -109,9 +114,12 @@ fn parse_service<'a>(kind: Option<&'a str>, name: Option<&'a str>) -> Result<Opt
         _ => (first, name),
     };
     if !SERVICE_WORDS.contains(&kind) {
-        return Err(Failure::local(format!(
-            "`top` shows only Services, not {first:?}; run `fairlead top` for all, or `fairlead top service NAME` for one"
-        )));
+        let is_kind = name.is_some() || Resource::parse(kind).is_ok();
+        return Err(Failure::local(if is_kind {
+            format!("`top` shows only Services, not {kind:?}; run `fairlead top`, or `fairlead top service NAME`")
+        } else {
+            format!("to see the Service {first:?}, run `fairlead top service {first}`")
+        }));
     }
     if let Some(name) = name.filter(|name| name.split('/').any(str::is_empty)) {
         return Err(Failure::local(format!("{name:?} names no Service; use NAME or NAMESPACE/NAME")));

@@ -37,14 +37,18 @@ fn summary(request: &GetTrafficRequest, report: &TrafficReport) -> String {
         (namespace, service) => format!("{namespace}/{service}"),
     };
     let total = total(report);
+    let counted_nodes = (report.nodes as usize).saturating_sub(report.uncounted_nodes.len());
     let mut text = format!(
-        "Connections to {subject} in about the last {}s, on {} node(s): {}, and {} failed\n",
-        request.window_seconds,
-        report.nodes,
+        "{} connection(s) to {subject} in about the last {}s, of which {} failed. Counted on {counted_nodes} of {} node(s).\n",
         total.connections,
-        total.failures()
+        request.window_seconds,
+        total.failures(),
+        report.nodes
     );
     let mut warnings = describe_uncounted(report);
+    if report.nodes == 0 {
+        warnings.push("the cluster has no nodes; add one with `fairlead join`".to_owned());
+    }
     if report.truncated {
         warnings.push("there are too many entries, so the least busy ones are left out".to_owned());
     }
@@ -173,7 +177,7 @@ mod tests {
         };
         let request = GetTrafficRequest { window_seconds: 30, ..GetTrafficRequest::default() };
         let expected = [
-            "Connections to Services in about the last 30s, on 3 node(s): 120, and 30 failed",
+            "120 connection(s) to Services in about the last 30s, of which 30 failed. Counted on 2 of 3 node(s).",
             "Warning: connections through n3 are missing: the agent did not answer",
             "",
             "NAMESPACE   SERVICE   PORT     CONN/S   TOTAL   REFUSED   UNANSWERED   FAILING",
