@@ -100,7 +100,7 @@ impl HandshakeTable {
     /// Installs or repairs the table.
     pub fn sync(&mut self) -> Result<(), KernelError> {
         let socket = self.socket.take();
-        if !self.sync_with_counters() {
+        if !self.sync_with_counters()? {
             // Failover must not depend on what the counters need from the kernel and from `nft`.
             self.keeper.sync(Some(&plan(self.family, self.is_ipvs, None)))?;
             self.retry_counters_at.get_or_insert_with(|| Instant::now() + COUNTERS_RETRY_DELAY);
@@ -111,25 +111,31 @@ impl HandshakeTable {
     }
 
     /// Returns whether the table is installed with its counters.
-    fn sync_with_counters(&mut self) -> bool {
+    fn sync_with_counters(&mut self) -> Result<bool, KernelError> {
         if self.retry_counters_at.is_some_and(|due| Instant::now() < due) {
-            return false;
+            return Ok(false);
         }
         self.retry_counters_at = None;
-        self.counters.install(self.family, |scope| {
+        let mut failure = None;
+        let is_counting = self.counters.install(self.family, |scope| {
             self.planned.take_if(|(planned_for, _)| !Arc::ptr_eq(planned_for, scope));
             let (_, table) =
                 self.planned.get_or_insert_with(|| (scope.clone(), plan(self.family, self.is_ipvs, Some(scope))));
             let replaced_at = self.keeper.replaced_at();
             if let Err(error) = self.keeper.sync(Some(table)) {
-                return Installation::Failed(error.to_string());
+                return Installation::Failed(failure.insert(error).to_string());
             }
             if self.keeper.replaced_at() != replaced_at {
                 let handle = NftSocket::open().and_then(|mut socket| socket.table_handle(self.family, OUTLIER_TABLE));
                 self.own_handle = handle.ok();
             }
             Installation::Counting { own_handle: self.own_handle }
-        })
+        });
+        match failure {
+            // `nft` timed out on a busy host, for example, which says nothing against the counters.
+            Some(error @ KernelError::Run { .. }) => Err(error),
+            _ => Ok(is_counting),
+        }
     }
 
     pub fn is_installed(&self) -> bool {

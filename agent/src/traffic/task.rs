@@ -193,7 +193,7 @@ impl Reader {
                     let read = self.read_family(family, own_handle, started);
                     read.map_err(|error| format!("the counters cannot be read: {error}"))
                 }
-                Installation::Failed(_) => Err("counting needs nftables; see the agent's log".to_owned()),
+                Installation::Failed(_) => Err("nft could not install the counters; see the agent's log".to_owned()),
             };
             match result {
                 Ok(new) => flows.extend(new),
