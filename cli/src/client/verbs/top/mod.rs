@@ -10,13 +10,17 @@ use crate::options::{GlobalOptions, duration};
 use clap::Args;
 use fairlead_proto::model::traffic::{DEFAULT_WINDOW_SECONDS, MAX_WINDOW_SECONDS};
 use fairlead_proto::v1::{GetTrafficRequest, TrafficReport};
+use render::Screen;
 use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
+use terminal_size::{Height, Width, terminal_size};
 
 /// The pause between two updates.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
 /// Moves a terminal's cursor to the top, and clears the screen.
 const CLEAR_SCREEN: &[u8] = b"\x1b[H\x1b[J";
+/// The empty line after the tables, and the one with the cursor.
+const TRAILING_LINES: usize = 2;
 /// The words that kubectl accepts for the kind.
 const SERVICE_WORDS: [&str; 3] = ["service", "services", "svc"];
 
@@ -33,7 +37,7 @@ pub struct TopArgs {
     /// How far the figures reach back, from 1s to 1m [default: 30s]
     #[arg(long, value_name = "DURATION", value_parser = parse_window)]
     window: Option<u32>,
-    /// The most rows of each table; 0 shows all. JSON always has all
+    /// The most rows of each table, or fewer to fit the terminal; 0 shows all. JSON always has all
     #[arg(long, default_value_t = 20)]
     limit: usize,
     /// Show all namespaces that you may read, even with --namespace. This is the default without it
@@ -87,9 +91,16 @@ pub async fn run(global: &GlobalOptions, args: &TopArgs) -> Result<(), Failure> 
 }
 
 fn show(args: &TopArgs, request: &GetTrafficRequest, report: &TrafficReport) -> Result<(), Failure> {
-    let limit = if args.limit == 0 { usize::MAX } else { args.limit };
-    let mut text =
-        args.output.render_with(|| render::text(request, report, limit), || render::json(request, report))?;
+    let tables = || match terminal_size() {
+        _ if args.limit == 0 => render::text(request, report, usize::MAX),
+        // The first rows matter most, and they are the ones that would scroll away.
+        Some((Width(columns), Height(lines))) if is_live_screen(args) => {
+            let screen = Screen { columns: columns.into(), lines: usize::from(lines).saturating_sub(TRAILING_LINES) };
+            render::text_within(request, report, args.limit, screen)
+        }
+        _ => render::text(request, report, args.limit),
+    };
+    let mut text = args.output.render_with(tables, || render::json(request, report))?;
     if !args.once && args.output == TextOrJson::Text {
         text.push('\n');
     }
@@ -97,10 +108,14 @@ fn show(args: &TopArgs, request: &GetTrafficRequest, report: &TrafficReport) -> 
     print(&text)
 }
 
-/// Clears the terminal for the next update of a live table. Any other output is appended.
+/// Returns whether each update replaces the previous one. Any other output is appended.
+fn is_live_screen(args: &TopArgs) -> bool {
+    !args.once && args.output == TextOrJson::Text && std::io::stdout().is_terminal()
+}
+
 fn clear_screen(args: &TopArgs) {
-    let mut stdout = std::io::stdout();
-    if !args.once && args.output == TextOrJson::Text && stdout.is_terminal() {
+    if is_live_screen(args) {
+        let mut stdout = std::io::stdout();
         // The next write reports a terminal that has gone.
         let _ = stdout.write_all(CLEAR_SCREEN).and_then(|()| stdout.flush());
     }

@@ -16,6 +16,27 @@ const FIGURE_COLUMNS: [&str; 5] = ["CONN/S", "TOTAL", "REFUSED", "UNANSWERED", "
 /// The cells that name what was counted, and its figures.
 type Row = (Vec<String>, Option<TrafficFigures>);
 
+/// The room for text on a terminal.
+#[derive(Clone, Copy)]
+pub(super) struct Screen {
+    pub columns: usize,
+    pub lines: usize,
+}
+
+impl Screen {
+    fn holds(self, text: &str) -> bool {
+        let wrapped_lines = |line: &str| line.chars().count().div_ceil(self.columns.max(1)).max(1);
+        text.lines().map(wrapped_lines).sum::<usize>() <= self.lines
+    }
+}
+
+/// Returns the tables with as many rows as fit on `screen`: at least one each, and at most `limit`.
+pub(super) fn text_within(request: &GetTrafficRequest, report: &TrafficReport, limit: usize, screen: Screen) -> String {
+    let longest_first = (2..=limit.min(screen.lines)).rev();
+    let fitting = longest_first.map(|rows| text(request, report, rows)).find(|text| screen.holds(text));
+    fitting.unwrap_or_else(|| text(request, report, 1))
+}
+
 /// Returns the tables, each with at most `limit` rows.
 pub(super) fn text(request: &GetTrafficRequest, report: &TrafficReport, limit: usize) -> String {
     let mut sections = vec![summary(request, report)];
@@ -185,5 +206,20 @@ mod tests {
             "and 1 more; --limit 0 shows all",
         ];
         assert_eq!(Vec::from_iter(text(&request, &report, 1).lines()), expected);
+    }
+
+    #[test]
+    fn table_fits_the_screen() {
+        let port = PortTraffic { service: "web".into(), port: 80, protocol: "TCP".into(), ..PortTraffic::default() };
+        let report = TrafficReport { ports: vec![port; 30], nodes: 1, ..TrafficReport::default() };
+        let rows = |columns, lines| {
+            let text = text_within(&GetTrafficRequest::default(), &report, 20, Screen { columns, lines });
+            text.matches("web").count()
+        };
+        assert_eq!(rows(200, 50), 20);
+        assert_eq!(rows(200, 10), 6);
+        // The summary takes two lines.
+        assert_eq!(rows(80, 10), 5);
+        assert_eq!(rows(0, 0), 1);
     }
 }
