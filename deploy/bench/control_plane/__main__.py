@@ -15,7 +15,15 @@ from dataclasses import replace
 from functools import partial
 from pathlib import Path
 
-from deploy.bench.control_plane import data_path_row, growth_rows, grpc_rows, kubernetes_row, real_node_rows, soak_row
+from deploy.bench.control_plane import (
+    counter_rows,
+    data_path_row,
+    growth_rows,
+    grpc_rows,
+    kubernetes_row,
+    real_node_rows,
+    soak_row,
+)
 from deploy.bench.control_plane.stack import Bench
 from deploy.bench.lib.figures import Figure, Figures, fail_if_regressed
 from deploy.bench.lib.lab import Lab, output_of
@@ -25,7 +33,20 @@ from deploy.harness.launcher import launch
 
 TOOLS = ("curl", "etcd", "haproxy", "nft", "openssl", "taskset")
 GROWTH = ["large-service", "services", *growth_rows.DIMENSIONS]
-ROWS = ["kubernetes", *GROWTH, "grpc", "fan-out", "handover", "data-path", "burst", "real-nodes", "soak"]
+ROWS = [
+    "kubernetes",
+    *GROWTH,
+    "grpc",
+    "fan-out",
+    "handover",
+    "data-path",
+    "counters",
+    "scrape",
+    "top",
+    "burst",
+    "real-nodes",
+    "soak",
+]
 # The other rows compare Fairlead with itself, or use features that a baseline may lack.
 BASELINE_ROWS = ["kubernetes", "grpc", "fan-out", "handover", "data-path", "burst"]
 MODES = ["nftables", "iptables"]
@@ -67,7 +88,7 @@ def parse_arguments() -> argparse.Namespace:
     add("--soak-seconds", type=partial(between, 10, 86_400), default=1200, help="for the row soak (default: 1200)")
     add("--modes", type=partial(list_of, MODES), default=MODES, help="for the row data-path (default: both)")
     add("--sizes", type=partial(counts, 8, 20_000), default=[1000, 10_000], help="its Services (default: 1000,10000)")
-    add("--burst-nodes", type=partial(between, 3, 700), default=100, help="for the row burst (default: 100)")
+    add("--burst-nodes", type=partial(between, 3, 700), default=100, help="for the rows burst and top (default: 100)")
     add("--nodes", type=partial(counts, 3, 700), default=[25, 100, 150], help="for real-nodes (default: 25,100,150)")
     add("--baseline", type=executable, metavar="BINARY", help=f"a release to compare {','.join(BASELINE_ROWS)} with")
     add("--alone", action="store_true", help="run only Fairlead in the row kubernetes")
@@ -92,6 +113,9 @@ def rows(arguments: argparse.Namespace, alone: bool) -> dict[str, Callable[[Benc
         "fan-out": partial(grpc_rows.fan_out, agents=arguments.agents, changes=arguments.changes),
         "handover": partial(grpc_rows.handover, count=samples),
         "data-path": partial(data_path_row.compare, modes=arguments.modes, sizes=arguments.sizes),
+        "counters": counter_rows.packets,
+        "scrape": counter_rows.scrape,
+        "top": partial(counter_rows.top, count=arguments.burst_nodes),
         "burst": partial(real_node_rows.burst, count=arguments.burst_nodes),
         "real-nodes": partial(real_node_rows.scale, counts=arguments.nodes),
         "soak": partial(soak_row.soak, seconds=arguments.soak_seconds),
