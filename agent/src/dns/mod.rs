@@ -177,7 +177,7 @@ pub(crate) async fn prepare_address(listen: DnsListen, namespace: Option<PathBuf
     let is_wanted = listen == DnsListen::NodeLocal;
     let to_update = address.clone();
     let update = move || {
-        let updated = if is_wanted { to_update.install() } else { to_update.remove() };
+        let updated = if is_wanted { to_update.install_rules().map(drop) } else { to_update.remove() };
         Ok(updated?)
     };
     if let Err(error) = run_blocking(update).await {

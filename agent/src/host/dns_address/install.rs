@@ -39,27 +39,29 @@ impl Installer {
         }
     }
 
-    /// Adds the address and the rules.
-    pub fn install(&mut self) -> Result<(), KernelError> {
+    /// Adds the address and the rules. Returns whether those may have changed, which calls for [`delete_stale_flows`].
+    pub fn install(&mut self) -> Result<bool, KernelError> {
         // First, because a query is then refused at once while the rules are missing, and does not leave the host.
         RouteSocket::open()
             .and_then(|mut socket| socket.add_loopback_address(NODE_LOCAL_ADDRESS, LABEL))
             .map_err(|source| netlink_error("adding the node-local DNS address", source))?;
-        let has_changed = match self {
+        match self {
             Self::Nftables(keeper) => {
                 // The keeper detects drift only by counting rules and set elements, but the caller may have seen a
                 // query go astray for another reason. `forget` makes `sync` replace the table in any case.
                 keeper.forget();
                 keeper.sync(Some(&rules::table()))?;
-                true
+                Ok(true)
             }
-            Self::Iptables(keeper) => keeper.sync(&[rules::chain()])?,
-        };
-        // A client that keeps its socket, as nginx does, would keep its untranslated conntrack entry too.
-        if has_changed && let Err(error) = delete_untranslated_flows() {
-            tracing::warn!(%error, "cannot delete stale conntrack entries of the node-local DNS address");
+            Self::Iptables(keeper) => keeper.sync(&[rules::chain()]),
         }
-        Ok(())
+    }
+}
+
+/// A client that keeps its socket, as nginx does, would keep its untranslated conntrack entry too.
+pub fn delete_stale_flows() {
+    if let Err(error) = delete_untranslated_flows() {
+        tracing::warn!(%error, "cannot delete stale conntrack entries of the node-local DNS address");
     }
 }
 

@@ -53,13 +53,22 @@ impl DnsAddress {
     /// # Errors
     /// The address or the rules cannot be added. Rules of another mode that cannot be removed are only logged.
     pub fn install(&self) -> Result<(), KernelError> {
-        let Some(backend) = self.backend else { return Ok(()) };
-        in_namespace(self.namespace.as_deref(), || -> Result<(), KernelError> {
-            Installer::new(&self.inventory, backend).install()?;
+        if self.install_rules()? {
+            in_namespace(self.namespace.as_deref(), install::delete_stale_flows)?;
+        }
+        Ok(())
+    }
+
+    /// Like [`Self::install`], but leaves the slow search for stale flows to [`Self::maintain`]. Returns whether the
+    /// rules may have changed.
+    pub(crate) fn install_rules(&self) -> Result<bool, KernelError> {
+        let Some(backend) = self.backend else { return Ok(false) };
+        in_namespace(self.namespace.as_deref(), || -> Result<bool, KernelError> {
+            let has_changed = Installer::new(&self.inventory, backend).install()?;
             if let Err(error) = install::remove_rules_except(backend) {
                 tracing::warn!(%error, "cannot remove the node-local DNS rules of a previous mode");
             }
-            Ok(())
+            Ok(has_changed)
         })?
     }
 

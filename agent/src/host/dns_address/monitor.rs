@@ -4,7 +4,7 @@
 //! rules are counted over netlink. iptables-legacy cannot be read that way, so iptables is also listed periodically.
 
 use crate::host::conditions;
-use crate::host::dns_address::install::{Backend, Installer};
+use crate::host::dns_address::install::{Backend, Installer, delete_stale_flows};
 use crate::host::dns_address::probe::Probe;
 use crate::host::dns_address::rules::{FRONTEND, LISTENER};
 use crate::kernel::catalog::DNS_CHAINS;
@@ -31,6 +31,8 @@ pub struct Monitor {
     /// `None` until a listing has found the iptables rules in place.
     last_listing: Option<ListingResult>,
     failure: Option<Failure>,
+    /// Whether flows from before the rules may be left, as at the start.
+    has_stale_flows: bool,
 }
 
 /// When the iptables rules were last found in place, and what can show cheaply that they still are.
@@ -58,6 +60,7 @@ impl Monitor {
             nftables: Some(Nftables::new(None)).filter(Nftables::is_supported),
             last_listing: None,
             failure: None,
+            has_stale_flows: true,
         }
     }
 
@@ -91,13 +94,17 @@ impl Monitor {
     fn repair(&mut self) -> Option<HostCondition> {
         self.last_listing = None;
         let rule_counts = self.count_iptables_rules();
-        if let Err(error) = self.installer.install() {
+        let installed = self.installer.install();
+        if let Err(error) = installed {
             let message = format!("the address or the rules for {FRONTEND} cannot be installed: {error}");
             return Some(warning(
                 "InstallFailed",
                 &message,
                 "correct the error, or set listen-dns = \"off\" in /etc/fairlead/agent.toml",
             ));
+        }
+        if std::mem::take(&mut self.has_stale_flows) || installed.is_ok_and(|has_changed| has_changed) {
+            delete_stale_flows();
         }
         // Another program may have changed the counts too, so only a run that leaves them alone confirms them.
         if rule_counts == self.count_iptables_rules() {
