@@ -37,6 +37,8 @@ const LEGACY_INTERVAL: Duration = Duration::from_secs(2);
 const POLL_FACTOR: u32 = 10;
 /// Interval for syncing the accept chain although no change was announced.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(60);
+/// Interval for reading the whole firewall although no change was announced.
+const REREAD_INTERVAL: Duration = Duration::from_secs(600);
 /// Minimum time between two syncs of the accept chain, or between two checks.
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 /// A check is followed by a pause this many times as long as it took, up to [`MAX_PAUSE`].
@@ -102,12 +104,17 @@ impl Firewall {
     async fn accept_chain_loop(&self, changes: &watch::Sender<()>) {
         let mut notified = self.listen();
         let mut last_error = LastError::default();
+        let mut reread_at = Instant::now();
         loop {
             let started = Instant::now();
             self.sync_accept_chains(&mut last_error).await;
             // Neither the end of a failure nor a change to iptables-legacy is announced.
             let must_poll = last_error.get().is_some() || self.has_legacy_tables().await;
-            changes.send_replace(());
+            if started >= reread_at || must_poll {
+                changes.send_replace(());
+                let is_announced = !must_poll && !notified.is_closed();
+                reread_at = if is_announced { started + REREAD_INTERVAL } else { started };
+            }
             let elapsed = started.elapsed();
             // However often the firewall changes, syncing takes at most half of the time.
             sleep(MIN_PAUSE.max(elapsed)).await;
@@ -122,7 +129,7 @@ impl Firewall {
                 }
             };
             tokio::select! {
-                Some(()) = notified.recv() => {}
+                Some(()) = notified.recv() => reread_at = started,
                 () = sleep(interval) => {}
                 () = legacy_appears => {}
             }
@@ -200,7 +207,8 @@ impl Firewall {
             tokio::select! {
                 Ok(()) = changes.changed() => cached = None,
                 Ok(()) = input.changed() => {}
-                else => return,
+                // A firewall that could not be read is tried again.
+                () = sleep(RESYNC_INTERVAL) => {}
             }
         }
     }
