@@ -10,6 +10,10 @@
 
 use std::time::Duration;
 
+/// An agent that keeps waiting for a CPU makes its routine intervals, and its timeouts for servers, this many times
+/// as long.
+pub(crate) const OVERLOAD_FACTOR: u32 = 4;
+
 /// How the announcer probes holders and witnesses on its segment.
 pub(crate) mod neighbors {
     use super::Duration;
@@ -115,8 +119,10 @@ pub(crate) mod ejection {
 
     /// How long the kernel remembers an endpoint that leaves a SYN unanswered.
     pub const UNANSWERED_TIMEOUT: Duration = Duration::from_secs(3);
-    /// Longest time between two steps. Each reads the kernel's unanswered SYNs, so a suspicion is at most this late.
+    /// Longest time between two steps while a SYN is unanswered, so a suspicion is at most this late.
     pub const STEP_INTERVAL: Duration = Duration::from_millis(100);
+    /// The same while all is well. The kernel notes the time of each SYN, so it need not be seen before it is overdue.
+    pub const CALM_STEP_INTERVAL: Duration = MIN_SUSPICION_DELAY.saturating_add(STEP_INTERVAL);
     /// A step that is later than this follows a stall.
     pub const MAX_LATENESS: Duration = Duration::from_millis(500);
     /// An endpoint is suspected once a SYN has been unanswered for twice its round-trip time, and at least this long.
@@ -204,6 +210,9 @@ pub(crate) mod leader {
     pub const RECONNECT_TIME: Duration = Duration::from_secs(15);
     /// How long an unresolved suspicion is kept after its last report, and a refuted one is remembered.
     pub const SUSPICION_LIFETIME: Duration = Duration::from_secs(5);
+    /// How long the expiry of a dead host may wait for the checks of other hosts, so that the nodes get one change
+    /// for all of them. Hosts that die together are suspected within this time of each other.
+    pub const BATCH_DELAY: Duration = Duration::from_millis(300);
     /// How long a verdict may be acted on. The other checks that the guard waits for end within this time.
     pub const FINDING_LIFETIME: Duration = Duration::from_millis(1_500);
 }
@@ -266,6 +275,7 @@ const _: () = {
     assert!(ms(leader::PAUSE_THRESHOLD) > 2 * ms(leader::TICK_INTERVAL));
     // A verdict is still valid when the other checks that the mass failure guard waits for have ended.
     assert!(ms(leader::FINDING_LIFETIME) > ms(leader::MIN_WINDOW) + ms(leader::DEADLINE_MARGIN));
+    assert!(ms(leader::FINDING_LIFETIME) > ms(leader::BATCH_DELAY) + ms(leader::PAUSE_THRESHOLD));
     // An owner that only has to reconnect once keeps its addresses.
     let reconnection = ms(agent_stream::MAX_BACKOFF) + ms(agent_stream::CONNECT_TIMEOUT);
     assert!(ms(leader::OWNER_SILENCE) > ms(agent_stream::OWNER_HEARTBEAT_INTERVAL) + reconnection);
@@ -279,6 +289,7 @@ const _: () = {
 const _: () = {
     // The kernel still remembers the SYN when the slowest endpoint is suspected.
     assert!(ms(ejection::UNANSWERED_TIMEOUT) > ms(ejection::MAX_SUSPICION_DELAY) + ms(ejection::STEP_INTERVAL));
+    assert!(ms(ejection::UNANSWERED_TIMEOUT) > ms(ejection::CALM_STEP_INTERVAL.saturating_mul(2 * OVERLOAD_FACTOR)));
     // These are the bounds of a `clamp`, which would panic otherwise.
     assert!(ms(ejection::MAX_SUSPICION_DELAY) >= ms(ejection::MIN_SUSPICION_DELAY));
     // An ordinary step is never taken for a stall.

@@ -175,7 +175,9 @@ impl Detector {
         let unheard = self.note_cut_off();
         let frozen = if is_frozen { guard.frozen } else { unheard };
         let mut decision = Decision { guarded: guard.guarded.max(frozen.len()), frozen, ..Decision::default() };
+        let is_batching = self.is_batching();
         let is_held = |step: &Step| match *step {
+            Step::Expire(Cause::HostUnreachable) if is_batching => true,
             Step::Expire(cause) if cause.is_early() => guard.holds_early,
             Step::Check(Purpose::Suspicion) => false,
             Step::Expire(_) | Step::Check(_) => guard.holds_late,
@@ -203,6 +205,17 @@ impl Detector {
         wanted.sort_by_key(|(last_check, ..)| *last_check);
         decision.checks = wanted.into_iter().filter_map(|(_, node, purpose)| self.start_check(node, purpose)).collect();
         decision
+    }
+
+    /// Returns whether the expiries of dead hosts should wait, because further hosts may be about to be found dead.
+    /// Each batch makes every node compile the Services of its hosts.
+    fn is_batching(&self) -> bool {
+        let is_open =
+            |running: &RunningCheck| running.check.purpose == Purpose::Suspicion && !running.check.is_disputed;
+        let mut findings = self.nodes.values().filter_map(|record| record.finding.as_ref());
+        self.running.values().any(is_open)
+            && findings.any(|finding| finding.cause == Cause::HostUnreachable)
+            && !self.nodes.values().any(|record| record.is_urgent(self.now))
     }
 
     /// Marks the nodes whose silence may be the fault of the leader's network, so that they get time to reconnect when

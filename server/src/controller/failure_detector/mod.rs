@@ -10,6 +10,7 @@ mod contact;
 mod detector;
 mod own_host;
 mod record;
+mod support;
 mod targets;
 
 pub(crate) use checker::Checker;
@@ -36,6 +37,10 @@ use tokio_util::sync::CancellationToken;
 pub(crate) const DEFAULT_KEEP_ENDPOINTS: Duration = Duration::from_secs(15 * 60);
 /// Minimum interval between evaluations, so that a flood of inputs is batched.
 const MIN_INTERVAL: Duration = Duration::from_millis(5);
+/// In a large cluster or on an overloaded host, that interval grows to this many times the duration of an evaluation.
+const PAUSE_FACTOR: u32 = 10;
+/// The longest such interval.
+const MAX_INTERVAL: Duration = Duration::from_millis(50);
 /// Other members count as responding if a quorum has acknowledged the leader within this time.
 const PEER_WINDOW: Duration = Duration::from_secs(2);
 
@@ -97,7 +102,7 @@ impl FailureDetection {
                 Leadership { term: status.term, detector, own_host: OwnHost::default(), tasks: JoinSet::new() }
             });
             self.evaluate(current, finished.filter(|_| !was_replaced), &status.name, now);
-            tokio::time::sleep(MIN_INTERVAL).await;
+            tokio::time::sleep((now.elapsed() * PAUSE_FACTOR).clamp(MIN_INTERVAL, MAX_INTERVAL)).await;
         }
     }
 
@@ -139,11 +144,11 @@ impl FailureDetection {
         let state = &self.consensus.local_snapshot().state;
         let is_enabled = self.checker.is_some() && state.machine_version() >= FAILOVER_VERSION;
         let facts = state.leases().map(|lease| {
-            let host_checks =
-                is_enabled && state.failover_support(&lease.node).is_some_and(|support| support.host_checks);
+            let node = state.node(&lease.node);
+            let host_checks = is_enabled && node.is_some_and(support::has_host_checks);
             let owns_addresses = host_checks && state.owns_addresses(&lease.node);
             let announces_addresses = owns_addresses || (host_checks && state.routes_addresses(&lease.node));
-            let shares_host = self.is_single_host || state.node(&lease.node).is_some_and(|node| own_host.runs(node));
+            let shares_host = self.is_single_host || node.is_some_and(|node| own_host.runs(node));
             NodeFacts {
                 lease,
                 heard: None,

@@ -5,7 +5,9 @@
 
 use super::check::{CheckResult, Purpose, Verdict};
 use crate::controller::lease::{grace_period, has_missed_heartbeats};
-use crate::failover_timers::leader::{FINDING_LIFETIME, OWNER_SILENCE, RECONNECT_TIME, SUSPICION_LIFETIME};
+use crate::failover_timers::leader::{
+    BATCH_DELAY, FINDING_LIFETIME, OWNER_SILENCE, RECONNECT_TIME, SUSPICION_LIFETIME,
+};
 use crate::sync::rate_limit::RateLimit;
 use fairlead_proto::internal::v1::{LeaseEpoch, NodeOutage};
 use std::time::{Duration, Instant};
@@ -107,7 +109,7 @@ pub(super) struct Finding {
     verdict: Verdict,
     pub(super) witnesses: Vec<String>,
     check_started: Instant,
-    valid_until: Instant,
+    found_at: Instant,
 }
 
 /// The leader's knowledge of one node during one lease epoch.
@@ -183,7 +185,7 @@ impl Record {
         self.owner_since = facts.owns_addresses.then(|| self.owner_since.unwrap_or(now));
         self.announcer_since = facts.announces_addresses.then(|| self.announcer_since.unwrap_or(now));
         self.facts = facts;
-        self.finding.take_if(|finding| now > finding.valid_until);
+        self.finding.take_if(|finding| now > finding.found_at + FINDING_LIFETIME);
         // Agents stop repeating a suspicion, but the guard may hold a confirmed one back for longer.
         if self.confirmed_at.is_none() || self.is_overdue(now) {
             self.suspicion.take_if(|suspicion| now > suspicion.reported_at + SUSPICION_LIFETIME);
@@ -261,8 +263,8 @@ impl Record {
                 return;
             }
         }
-        let (witnesses, valid_until) = (result.witnesses, now + FINDING_LIFETIME);
-        self.finding = cause.map(|cause| Finding { cause, verdict, witnesses, check_started: started, valid_until });
+        let witnesses = result.witnesses;
+        self.finding = cause.map(|cause| Finding { cause, verdict, witnesses, check_started: started, found_at: now });
     }
 
     /// Counts a check of the endpoints, and returns the expiry that it calls for. An inconclusive one is no failure.
@@ -360,6 +362,14 @@ impl Record {
         let is_new = self.last_check.is_none_or(|started| started < since);
         let interval = if is_new { MIN_CHECK_INTERVAL } else { UNREACHABLE_CHECK_INTERVAL };
         (self.is_in_doubt(now) && self.has_waited(now, interval)).then_some(Step::Check(Purpose::Suspicion))
+    }
+
+    /// Returns whether its host was found dead, and the expiry may not wait for the checks of other hosts.
+    pub(super) fn is_urgent(&self, now: Instant) -> bool {
+        let Some(finding) = &self.finding else { return false };
+        // Nodes eject its endpoints themselves meanwhile, but an address may have no successor.
+        let may_wait = now < finding.found_at + BATCH_DELAY && !self.facts.announces_addresses;
+        finding.cause == Cause::HostUnreachable && !may_wait
     }
 
     fn has_waited(&self, now: Instant, interval: Duration) -> bool {

@@ -30,6 +30,26 @@ fn dead_host_is_expired_within_a_second_and_lost_after_its_grace_period() {
 }
 
 #[test]
+fn hosts_that_die_at_about_the_same_time_are_expired_together() {
+    let mut cluster = Simulation::new(20, 1);
+    cluster.hosts[5].is_up = false;
+    cluster.run(seconds(0.2));
+    cluster.hosts[10].is_up = false;
+    assert!(cluster.run_until(10, HostUnreachable) <= seconds(0.7));
+    assert_eq!(cluster.expiries[0].0, cluster.expiries[1].0);
+}
+
+#[test]
+fn a_series_of_deaths_does_not_hold_back_the_first_expiry() {
+    let mut cluster = Simulation::new(50, 1);
+    for index in [5, 10, 15, 20, 25] {
+        cluster.hosts[index].is_up = false;
+        cluster.run(seconds(0.2));
+    }
+    assert_eq!(cluster.outage(5), Some(HostUnreachable));
+}
+
+#[test]
 fn patience_lets_a_host_pause_and_delays_the_expiry_of_a_dead_one() {
     let mut cluster = Simulation::new(3, 1);
     cluster.detector.patience = seconds(5.0);
