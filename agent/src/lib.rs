@@ -29,6 +29,7 @@ mod last_error;
 mod local_socket;
 pub mod metrics;
 pub mod outlier;
+mod overload;
 mod packet;
 mod path;
 mod pod_network;

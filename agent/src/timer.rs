@@ -3,6 +3,7 @@
 //! An idle agent spends most of its time on waking up with cold caches. tokio's timer wakes twice for a wait of more
 //! than 64 ms, and loops that wake at the same moment share much of the cost.
 
+use crate::overload;
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
@@ -22,8 +23,9 @@ pub(crate) fn next_beat(after: Instant, period: Duration) -> Instant {
     after + period - Duration::from_nanos(u64::try_from(phase).unwrap_or(0))
 }
 
-/// Waits for a multiple of `period`, which takes between half a period and one and a half.
+/// Waits for a multiple of `period`, which takes between half a period and one and a half. Overload stretches the period.
 pub(crate) async fn sleep_to_beat(period: Duration) {
+    let period = overload::stretch(period);
     let earliest = tokio::time::Instant::now() + period / 2;
     tokio::time::sleep_until(next_beat(earliest.into_std(), period).into()).await;
 }
@@ -44,8 +46,13 @@ impl Timer {
 
     /// Waits until `deadline`. Cancel safe.
     pub async fn sleep_until(&mut self, deadline: Instant) {
+        // A deadline that has passed already shows that the caller was busy, and not that the host is.
+        let is_in_time = Instant::now() < deadline;
         if self.wait(deadline).await.is_err() {
             tokio::time::sleep_until(deadline.into()).await;
+        }
+        if is_in_time {
+            overload::record_wakeup(deadline);
         }
     }
 

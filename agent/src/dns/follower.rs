@@ -9,6 +9,7 @@ use super::members::Members;
 use super::receiver::Receiver;
 use super::server_choice::{BUSY_READS, COMPARISON_INTERVAL, find_faster};
 use super::store::ZoneStore;
+use crate::overload::stretch;
 use crate::sync::certificate::NodeCertificate;
 use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::error_chain::root_cause;
@@ -49,7 +50,7 @@ pub(super) async fn connect(
     // The scheme is `http` because the transport adds TLS itself.
     let endpoint = Endpoint::from_shared(format!("http://{authority}"))?.tcp_nodelay(true);
     let transport = certificate.current_transport()?.counting(traffic);
-    let channel = timeout(OPEN_TIMEOUT, transport.connect(endpoint, SERVER_NAME)).await??;
+    let channel = timeout(stretch(OPEN_TIMEOUT), transport.connect(endpoint, SERVER_NAME)).await??;
     Ok(NodeDnsClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
 }
 
@@ -131,7 +132,7 @@ impl Follower {
                 tracing::warn!(server, reason, "no server confirms the DNS zone; answers for cluster names are stale");
             }
             let jittered = backoff.mul_f64(rand::rng().random_range(0.5..1.0));
-            sleep(jittered).await;
+            sleep(stretch(jittered)).await;
             failures = 0;
             backoff = (backoff * 2).min(MAX_BACKOFF);
         }
@@ -165,7 +166,7 @@ impl Follower {
         let left = CancellationToken::new();
         let requests = futures::StreamExt::take_until(self.requests(), left.clone().cancelled_owned());
         let _end_requests = left.drop_guard();
-        let mut messages = timeout(OPEN_TIMEOUT, client.follow(requests)).await??.into_inner();
+        let mut messages = timeout(stretch(OPEN_TIMEOUT), client.follow(requests)).await??.into_inner();
 
         let mut requested = self.followed.subscribe_requested();
         let mut receiver = Receiver::default();
@@ -181,7 +182,7 @@ impl Follower {
             find_faster(&certificate, &followed, server).await
         });
         loop {
-            let deadline = pending_since.unwrap_or_else(Instant::now) + BARRIER_TIMEOUT;
+            let deadline = pending_since.unwrap_or_else(Instant::now) + stretch(BARRIER_TIMEOUT);
             let has_progressed = traffic.progress();
             tokio::select! {
                 // A message that has arrived takes precedence over the timeout.

@@ -119,7 +119,7 @@ fn publish_changes(notifications: &NetworkWatch, sender: &watch::Sender<Network>
     let mut read_at = Instant::now();
     let mut last_sysctls = None;
     while !sender.is_closed() {
-        if is_notified || read_at.elapsed() >= POLL_INTERVAL {
+        if is_notified || read_at.elapsed() >= crate::overload::stretch(POLL_INTERVAL) {
             read_at = Instant::now();
             let network = if is_notified {
                 read_network(&mut socket)?

@@ -142,8 +142,8 @@ impl Monitor {
 
             // The next tick is on the agent's common beat, at least half a delay away. The ring's clock is right on
             // average, because no beat is used twice.
-            let earliest = Instant::now() + tick.delay / 2;
-            timer.sleep_until(next_beat(earliest, tick.delay)).await;
+            let delay = if ring.is_calm() { crate::overload::stretch(tick.delay) } else { tick.delay };
+            timer.sleep_until(next_beat(Instant::now() + delay / 2, delay)).await;
         }
     }
 

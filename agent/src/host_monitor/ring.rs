@@ -104,6 +104,8 @@ pub struct Ring {
     /// The sequence number of the last probe to any host.
     sequence: u16,
     own_link: OwnLink,
+    /// Whether every watched host was replying on time at the last tick.
+    is_calm: bool,
 }
 
 /// A successor, and what is known about its host.
@@ -144,7 +146,7 @@ impl Ring {
         }
         let mut range = WatchedRange { doubts_own_link: self.own_link.is_in_doubt(now), ..WatchedRange::default() };
         let mut has_surveyed = false;
-        let mut is_calm = true;
+        self.is_calm = true;
 
         for (position, Entry { successor, host }) in self.entries.iter_mut().enumerate() {
             let has_recovered = host.receive(replies, successor.primary, now);
@@ -170,10 +172,10 @@ impl Ring {
                 range.add(host, now);
             }
 
-            is_calm &= host.is_on_time(now);
+            self.is_calm &= !is_watched || host.is_on_time(now);
             let interval = match position {
-                0 if is_calm => CALM_INTERVAL,
-                1 if is_calm => CALM_SECOND_INTERVAL,
+                0 if self.is_calm && is_watched => CALM_INTERVAL,
+                1 if self.is_calm && is_watched => CALM_SECOND_INTERVAL,
                 _ => host.interval(now, position),
             };
             tick.delay = tick.delay.min(interval);
@@ -211,6 +213,10 @@ impl Ring {
         if let Some(entry) = entry {
             entry.host.finish_connection(result, self.now);
         }
+    }
+
+    pub(super) fn is_calm(&self) -> bool {
+        self.is_calm
     }
 
     /// Returns the watched hosts that are up but do not answer echo requests.

@@ -35,7 +35,8 @@ impl ServerPing {
     pub(crate) async fn missed_reply(&mut self) {
         loop {
             self.timer.sleep_until(self.next_request_at).await;
-            self.next_request_at = next_beat(Instant::now() + INTERVAL / 2, INTERVAL);
+            let interval = crate::overload::stretch(INTERVAL);
+            self.next_request_at = next_beat(Instant::now() + interval / 2, interval);
 
             // Any reply is a sign of life, so the requests need no sequence numbers.
             let replies = self.sockets.receive();

@@ -74,6 +74,10 @@ impl Attempts {
         self.in_flight.retain(|_, attempt| attempt.endpoint != endpoint);
     }
 
+    pub(super) fn is_empty(&self) -> bool {
+        self.in_flight.is_empty()
+    }
+
     pub(super) fn cancel_all(&mut self) {
         self.in_flight.clear();
     }

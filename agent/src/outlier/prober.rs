@@ -6,7 +6,7 @@
 //! - Each purpose of an attempt has a rate limit of its own, so that none starves another.
 
 use crate::failover_timers::ejection::MIN_SUSPICION_DELAY;
-use crate::failover_timers::ejection::{MAX_LATENESS, STEP_INTERVAL};
+use crate::failover_timers::ejection::{CALM_STEP_INTERVAL, MAX_LATENESS, STEP_INTERVAL};
 use crate::outlier::active::Check;
 use crate::outlier::attempts::{Attempt, AttemptId, Attempts};
 use crate::outlier::budget::{BUSY_CLIENTS, Budget};
@@ -84,6 +84,8 @@ pub(super) struct Step {
     pub(super) suspected_hosts: Vec<SocketAddr>,
     /// When to step again, unless a response arrives earlier.
     pub(super) next_at: Instant,
+    /// Whether the next step has nothing to do but to look for new unanswered SYNs.
+    pub(super) is_calm: bool,
 }
 
 /// The probes of one node.
@@ -124,6 +126,7 @@ impl Prober {
             passed_checks: Vec::new(),
             suspected_hosts: Vec::new(),
             next_at: now + STEP_INTERVAL,
+            is_calm: false,
         };
         self.patience = observed.patience;
         self.budget.prune(index, &self.detector, now);
@@ -165,6 +168,10 @@ impl Prober {
         let next_batch_at = self.searches.advance(&needed, &mut endpoints, &mut self.attempts, now);
         self.probe_failing(index, missed, &mut step, now);
 
+        step.is_calm = next_batch_at.is_none() && self.is_calm();
+        if step.is_calm {
+            step.next_at = now + CALM_STEP_INTERVAL;
+        }
         // Confirmations and searches have timers that are shorter than the interval between steps.
         if let Some(next_batch_at) = next_batch_at {
             step.next_at = step.next_at.min(next_batch_at);
@@ -181,6 +188,13 @@ impl Prober {
             self.silences.end(endpoint);
         }
         step
+    }
+
+    fn is_calm(&self) -> bool {
+        self.silences.iter().next().is_none()
+            && self.detector.failing().next().is_none()
+            && self.confirmations.is_empty()
+            && self.attempts.is_empty()
     }
 
     /// Returns the endpoints that have answered none of the clients that keep trying, and are not known to refuse.

@@ -5,6 +5,7 @@ use crate::outlier::handshakes::{HandshakeTable, RETRIED, TimedSet, UNANSWERED, 
 use crate::outlier::readings::{Reading, Readings, Times};
 use crate::outlier::traffic::Traffic;
 use crate::plan::Family;
+use crate::timer::next_beat;
 use crate::traffic::CounterTables;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -107,12 +108,17 @@ impl Signal {
         if now < self.next_unforwarded_at {
             return endpoints;
         }
-        self.next_unforwarded_at = now + UNFORWARDED_INTERVAL;
+        self.next_unforwarded_at = next_beat(now, UNFORWARDED_INTERVAL);
         for signal in self.families.values_mut() {
             let old = signal.table.read(UNFORWARDED).into_iter().filter(|(_, age)| *age >= UNFORWARDED_INTERVAL);
             endpoints.extend(old.map(|(endpoint, _)| endpoint));
         }
         endpoints
+    }
+
+    /// Returns whether the kernel observes all handshakes, and knows of no unanswered SYN.
+    pub(super) fn is_calm(&self) -> bool {
+        self.families.values().all(|signal| signal.table.is_installed() && signal.readings.count_unanswered() == 0)
     }
 
     /// Returns the end of the pause after the last reading.

@@ -3,8 +3,7 @@
 //! There are two kinds of scans. A *rescue* deletes the entries of pending connections to endpoints that have left the
 //! rules. A *survey* finds the new connections, where the kernel has no handshake sets.
 
-use crate::failover_timers::ejection::MIN_SUSPICION_DELAY;
-use crate::failover_timers::ejection::STEP_INTERVAL;
+use crate::failover_timers::ejection::{CALM_STEP_INTERVAL, MIN_SUSPICION_DELAY, STEP_INTERVAL};
 use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::{ConntrackSocket, in_namespace};
 use crate::kernel::time_budget::TimeBudget;
@@ -17,6 +16,7 @@ use crate::outlier::state::State;
 use crate::outlier::survey::{Connection, Surveys};
 use crate::outlier::traffic::Traffic;
 use crate::outlier::{Context, probe};
+use crate::overload;
 use crate::plan::Family;
 use crate::timer::{Timer, next_beat};
 use crate::traffic::CounterTables;
@@ -223,8 +223,11 @@ impl Detection {
     fn finish_step(&mut self, step: &Step) {
         metrics::counter!("fairlead_agent_outlier_probes_total").increment(step.probes);
         // Regular steps fall on the agent's common beat, so that its loops wake up together.
-        let beat = next_beat(Instant::now(), STEP_INTERVAL);
-        let wanted_at = step.next_at.min(beat);
+        let wanted_at = if step.is_calm && self.signal.is_calm() {
+            next_beat(Instant::now(), overload::stretch(CALM_STEP_INTERVAL))
+        } else {
+            step.next_at.min(next_beat(Instant::now(), STEP_INTERVAL))
+        };
         self.next_step_at = wanted_at.max(self.signal.next_read_at());
         for &endpoint in &step.suspected_hosts {
             self.suspect_host(endpoint);

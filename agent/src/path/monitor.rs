@@ -50,6 +50,7 @@ struct Monitor {
 
     // What is probed next.
     lanes: Lanes,
+    next_samples_at: Instant,
     schedule: Schedule,
     watched_paths: WatchedPaths,
     client_failures: watch::Receiver<ClientFailures>,
@@ -140,6 +141,7 @@ impl Monitor {
             is_enabled: context.is_enabled,
             prober: prober.clone(),
             lanes: Lanes::default(),
+            next_samples_at: Instant::now(),
             schedule: Schedule::default(),
             watched_paths: WatchedPaths::default(),
             client_failures: context.client_failures,
@@ -168,7 +170,9 @@ impl Monitor {
             self.start_retests(|scope| !scope.is_takeover());
             self.escalate_own_services();
             // An agent that runs this late could prove no failure, so samples would only add to its host's load.
-            if !is_late || !self.condition.has_passed {
+            let is_due = !is_late && Instant::now() >= self.next_samples_at;
+            if is_due || !self.condition.has_passed {
+                self.next_samples_at = next_beat(Instant::now(), crate::overload::stretch(ROUND));
                 for path in self.lanes.next_paths(&self.prober, &self.failing, &peers) {
                     self.start_sample(path);
                 }

@@ -43,6 +43,7 @@ use futures::future::BoxFuture;
 use rand::Rng as _;
 use rotation::{Outcome, Rotation, STABLE_AFTER};
 use server_watch::{Interruption, ServerWatch};
+use std::error::Error;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,8 +58,6 @@ pub use crate::compat::sync::*;
 
 /// Maximum number of parts buffered for one update.
 const MAX_PARTS: usize = 100_000;
-/// Time limit for the response to a [`Hello`]. The server may have to find its leader first.
-const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// A stream that has lasted this long shows that the move to its server was right.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
@@ -82,7 +81,7 @@ pub enum StreamEnd {
     #[error("stream closed")]
     Closed,
     /// The server accepted the connection but did not respond to the [`Hello`] in time.
-    #[error("no response to Hello within {} s", HELLO_TIMEOUT.as_secs())]
+    #[error("no response to Hello in time")]
     Mute,
     /// The server belongs to another cluster.
     #[error(
@@ -324,7 +323,7 @@ impl SyncClient {
             };
             let started = Instant::now();
             let next_server = self.plan_next_stream(server, &moves);
-            let end = self.run_stream(server, &mut watch, next_server).await;
+            let end = self.run_stream(server, rotation.hello_timeout(), &mut watch, next_server).await;
 
             watch.set_current(None);
             // The channel is shared only after a server has accepted the stream.
@@ -346,7 +345,9 @@ impl SyncClient {
                 continue;
             }
             moves.is_displaced |= was_accepted;
-            if started.elapsed() > SETTLED_AFTER {
+            // Waiting for a slow server is no stable stream.
+            let lasted = if was_accepted { started.elapsed() } else { Duration::ZERO };
+            if lasted > SETTLED_AFTER {
                 moves.count = 0;
             }
 
@@ -358,17 +359,21 @@ impl SyncClient {
             let reason = log_end(server, &end, &last_reason);
             self.status.set_connection_error(format!("{server}: {reason}"));
             // After a stream that was stable, even the same reason is worth logging again.
-            last_reason = if started.elapsed() > STABLE_AFTER { String::new() } else { reason };
+            last_reason = if lasted > STABLE_AFTER { String::new() } else { reason };
 
             let outcome = match &end {
                 Ok(_) => Outcome::Interrupted,
-                Err(end) if is_rejection(end) => Outcome::Rejected,
+                Err(StreamEnd::Mute) => Outcome::Mute,
+                Err(StreamEnd::Connect(error)) if is_timeout(error) => Outcome::TimedOut,
+                // A status that stands for a broken connection has a source.
+                Err(StreamEnd::Status(status)) if status.source().is_none() => Outcome::Rejected,
+                Err(StreamEnd::Goodbye(_)) => Outcome::Rejected,
                 Err(_) => Outcome::Failed,
             };
-            let delay = rotation.on_end(outcome, started.elapsed(), Instant::now());
+            let delay = crate::overload::stretch(rotation.on_end(outcome, lasted, Instant::now()));
             if end.as_ref().is_err_and(needs_new_certificate) {
                 self.certificate.on_rejected();
-            } else if rotation.should_rejoin() {
+            } else if rotation.take_rejoin() {
                 self.certificate.request_rejoin();
             }
             let jittered = delay.mul_f64(rand::rng().random_range(0.5..1.0));
@@ -429,6 +434,11 @@ pub fn cluster_facts(configured: &[String], cluster: &Welcome) -> ClusterFacts {
 /// Returns a random run ID, by which the servers tell apart two agents that claim the same node.
 pub(crate) fn new_run_id() -> String {
     format!("{:016x}", rand::random::<u64>())
+}
+
+fn is_timeout(error: &(dyn Error + 'static)) -> bool {
+    let kind = error.downcast_ref::<std::io::Error>().map(std::io::Error::kind);
+    kind == Some(std::io::ErrorKind::TimedOut) || error.source().is_some_and(is_timeout)
 }
 
 /// Returns whether the TLS handshake failed because the server rejected the node's certificate.

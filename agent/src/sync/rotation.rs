@@ -14,12 +14,22 @@ const FAILOVER_PERIOD: Duration = Duration::from_secs(4);
 /// probes may be blocked.
 const AVOID_PERIOD: Duration = Duration::from_secs(10);
 
+/// Time limit for the response to a Hello. The server may have to find its leader first.
+const MIN_HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+/// The limit doubles up to this while servers exceed it. Overloaded servers would otherwise do nothing but register
+/// agents that have just given up.
+const MAX_HELLO_TIMEOUT: Duration = Duration::from_secs(20);
+
 /// How an attempt ended.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Outcome {
-    /// The server was unreachable, or the stream broke or was closed.
+    /// The connection failed or broke, possibly because of a certificate.
     Failed,
-    /// The server refused this node, so its certificate works.
+    /// The connection was not established in time.
+    TimedOut,
+    /// The server did not respond to the Hello in time.
+    Mute,
+    /// The server refused or closed the stream, so the node's certificate works.
     Rejected,
     /// The agent ended it, because the server's host fell silent or the network came back.
     Interrupted,
@@ -31,6 +41,7 @@ pub(super) struct Rotation {
     index: usize,
     /// The delay after the next failure.
     backoff: Duration,
+    hello_timeout: Duration,
     /// The number of consecutive failures that the node's certificate may have caused.
     failures: u32,
     /// End of the [`FAILOVER_PERIOD`].
@@ -41,7 +52,18 @@ pub(super) struct Rotation {
 
 impl Rotation {
     pub(super) fn new(index: usize, now: Instant) -> Self {
-        Self { index, backoff: MIN_BACKOFF, failures: 0, failover_until: now, avoid_until: now }
+        Self {
+            index,
+            backoff: MIN_BACKOFF,
+            hello_timeout: MIN_HELLO_TIMEOUT,
+            failures: 0,
+            failover_until: now,
+            avoid_until: now,
+        }
+    }
+
+    pub(super) fn hello_timeout(&self) -> Duration {
+        self.hello_timeout
     }
 
     /// Returns the next server in round-robin order, or `None` if there are none. During the [`AVOID_PERIOD`], silent
@@ -71,17 +93,23 @@ impl Rotation {
         self.avoid_until = now + AVOID_PERIOD;
     }
 
-    /// Records the end of an attempt that took `lasted`. Returns the delay before the next one, without jitter.
+    /// Records the end of an attempt, whose stream has `lasted` that long, or zero if no server accepted it. Returns
+    /// the delay before the next one, without jitter.
     pub(super) fn on_end(&mut self, outcome: Outcome, lasted: Duration, now: Instant) -> Duration {
         if outcome == Outcome::Interrupted {
             self.failover_until = now + FAILOVER_PERIOD;
             self.avoid_until = now + AVOID_PERIOD;
         }
         let starts_over = lasted > STABLE_AFTER || now < self.failover_until;
-        if starts_over || outcome == Outcome::Rejected {
-            self.failures = 0;
-        } else {
-            self.failures = self.failures.wrapping_add(1);
+        self.failures = match outcome {
+            Outcome::Failed if !starts_over => self.failures + 1,
+            Outcome::TimedOut => self.failures,
+            _ => 0,
+        };
+        if outcome == Outcome::Mute {
+            self.hello_timeout = (self.hello_timeout * 2).min(MAX_HELLO_TIMEOUT);
+        } else if !lasted.is_zero() {
+            self.hello_timeout = MIN_HELLO_TIMEOUT;
         }
         let delay = if starts_over { MIN_BACKOFF } else { self.backoff };
         self.backoff = (delay * 2).min(MAX_BACKOFF);
@@ -90,8 +118,12 @@ impl Rotation {
 
     /// Returns whether the node should try to get a new certificate with its join token, which it does after every
     /// [`FAILURES_BEFORE_REJOIN`] consecutive failures.
-    pub(super) fn should_rejoin(&self) -> bool {
-        self.failures > 0 && self.failures.is_multiple_of(FAILURES_BEFORE_REJOIN)
+    pub(super) fn take_rejoin(&mut self) -> bool {
+        let is_due = self.failures >= FAILURES_BEFORE_REJOIN;
+        if is_due {
+            self.failures = 0;
+        }
+        is_due
     }
 }
 
@@ -103,10 +135,26 @@ mod tests {
     fn backoff_grows_until_a_stream_is_stable() {
         let now = Instant::now();
         let mut rotation = Rotation::new(0, now);
-        let mut fail = || (rotation.on_end(Outcome::Failed, Duration::ZERO, now).as_millis(), rotation.should_rejoin());
+        let mut fail = || (rotation.on_end(Outcome::Failed, Duration::ZERO, now).as_millis(), rotation.take_rejoin());
         let expected = [(100, false), (200, false), (400, false), (800, true), (1_600, false), (3_000, false)];
         assert_eq!(expected.map(|_| fail()), expected);
         assert_eq!(rotation.on_end(Outcome::Failed, STABLE_AFTER * 2, now), MIN_BACKOFF);
+    }
+
+    #[test]
+    fn slow_servers_get_more_time_and_no_request_to_rejoin() {
+        let now = Instant::now();
+        let mut rotation = Rotation::new(0, now);
+        for expected_s in [10, 20, 20, 20] {
+            for outcome in [Outcome::Mute].into_iter().chain([Outcome::TimedOut; 4]) {
+                rotation.on_end(outcome, Duration::ZERO, now);
+                assert!(!rotation.take_rejoin());
+            }
+            assert_eq!(rotation.hello_timeout().as_secs(), expected_s);
+        }
+        assert_eq!(rotation.on_end(Outcome::Mute, Duration::ZERO, now), MAX_BACKOFF);
+        rotation.on_end(Outcome::Failed, STABLE_AFTER * 2, now);
+        assert_eq!(rotation.hello_timeout(), MIN_HELLO_TIMEOUT);
     }
 
     #[test]
@@ -116,7 +164,7 @@ mod tests {
         assert_eq!(rotation.on_end(Outcome::Interrupted, Duration::ZERO, now), Duration::ZERO);
         for _ in 0..10 {
             assert_eq!(rotation.on_end(Outcome::Failed, Duration::ZERO, now + FAILOVER_PERIOD / 2), MIN_BACKOFF);
-            assert!(!rotation.should_rejoin());
+            assert!(!rotation.take_rejoin());
         }
         assert!(rotation.on_end(Outcome::Failed, Duration::ZERO, now + FAILOVER_PERIOD) > MIN_BACKOFF);
     }

@@ -3,7 +3,7 @@
 use super::queries::Queries;
 use super::sender::StreamSender;
 use super::server_watch::{Interruption, ServerWatch, next_value};
-use super::{HELLO_TIMEOUT, MAX_PARTS, StreamEnd, SyncClient, new_run_id};
+use super::{MAX_PARTS, StreamEnd, SyncClient, new_run_id};
 use crate::failover_timers::agent_stream::{CONNECT_TIMEOUT, OWNER_HEARTBEAT_INTERVAL};
 use crate::host::conditions::is_examined;
 use crate::policy::PolicyHandle;
@@ -72,6 +72,7 @@ impl SyncClient {
     pub(super) async fn run_stream(
         &mut self,
         server: &str,
+        hello_timeout: Duration,
         watch: &mut ServerWatch,
         next_server: BoxFuture<'static, String>,
     ) -> Result<Interruption, StreamEnd> {
@@ -94,7 +95,7 @@ impl SyncClient {
         let mut sender = StreamSender::new(outbound);
         sender.send(Kind::Hello(hello)).await?;
         let mut client = NodeSyncClient::new(channel.clone()).max_decoding_message_size(MAX_MESSAGE_BYTES);
-        let opening = tokio::time::timeout(HELLO_TIMEOUT, client.sync(ReceiverStream::new(messages)));
+        let opening = tokio::time::timeout(hello_timeout, client.sync(ReceiverStream::new(messages)));
         let inbound = tokio::select! {
             response = opening => response.map_err(|_| StreamEnd::Mute)??.into_inner(),
             () = watch.server_silent() => return Ok(Interruption::ServerSilent),
@@ -331,7 +332,7 @@ async fn connect(server: &str, transport: &Transport, hello: &Hello) -> Result<C
     let uri = format!("http://{authority}");
     let keepalive = keepalive_interval(hello);
     let endpoint = Endpoint::from_shared(uri)?
-        .connect_timeout(CONNECT_TIMEOUT)
+        .connect_timeout(crate::overload::stretch(CONNECT_TIMEOUT))
         .tcp_nodelay(true)
         .http2_keep_alive_interval(keepalive)
         .keep_alive_timeout(keepalive)
