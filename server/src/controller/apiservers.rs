@@ -16,7 +16,7 @@ use crate::machine::version::APPLICATIONS_VERSION;
 use crate::machine::{State, derive, slices};
 use crate::raft::Consensus;
 use crate::raft::proposer::Proposer;
-use crate::runtime::beat;
+use crate::runtime::{beat, starvation};
 use fairlead_proto::convert;
 use fairlead_proto::internal::v1::{Put, command, put::Precondition};
 use fairlead_proto::model::annotations::CLOSE_ON_UNREADY;
@@ -45,6 +45,8 @@ const PORT_NUMBER: i32 = 443;
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Number of consecutive missed polls after which a member is removed.
 const MAX_MISSED_POLLS: u32 = 2;
+/// Number of incomplete polls in a row that are ignored because the leader itself lacked CPU time.
+const MAX_STARVED_POLLS: u32 = 8;
 
 /// Returns the first host address of `range`. The Service uses it as its ClusterIP if it is free, because the server
 /// certificates include it.
@@ -225,6 +227,7 @@ pub async fn run(
     let mut tick = beat::Ticker::new(POLL_INTERVAL);
     let mut tracker = ServerTracker::default();
     let mut polls = 0_u32;
+    let mut starved_polls = 0;
     loop {
         tokio::select! {
             () = cancel.cancelled() => return,
@@ -240,8 +243,15 @@ pub async fn run(
             let consensus = &consensus;
             async move { (id, consensus.fetch_member_status(id).await) }
         });
-        let responses =
-            futures::future::join_all(requests).await.into_iter().chain([(status.id, Some(own_status()))]).collect();
+        let (responses, is_starved) = starvation::watch(futures::future::join_all(requests)).await;
+        if !is_starved || responses.iter().all(|(_, response)| response.is_some()) {
+            starved_polls = 0;
+        } else if starved_polls < MAX_STARVED_POLLS {
+            // Removing a healthy server would reset its connections, and make every node walk its conntrack table.
+            starved_polls += 1;
+            continue;
+        }
+        let responses = responses.into_iter().chain([(status.id, Some(own_status()))]).collect();
         let servers = tracker.record_poll(status.term, &responses);
         polls = polls.saturating_add(1);
         // A new leader does not know the members that have not responded yet, and gives them as many polls as others.

@@ -8,5 +8,6 @@ pub(crate) mod latency;
 pub mod metrics;
 pub(crate) mod open_files;
 pub(crate) mod poll_on_wake;
+pub(crate) mod starvation;
 pub mod time;
 pub mod trace_contexts;

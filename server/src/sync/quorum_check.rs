@@ -8,7 +8,7 @@
 //! entries and handshakes to a cluster that may be overloaded already.
 
 use crate::raft::{Consensus, ReadError};
-use crate::runtime::beat;
+use crate::runtime::{beat, starvation};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
@@ -16,7 +16,7 @@ use tokio_util::sync::CancellationToken;
 
 /// Interval between checks. A read may take 3 s, so nodes are disconnected within 5 s and a few round trips.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// A follower that lags at more checks in a row is taken to be slower than the others.
+/// A server that lags at more checks in a row is taken to be slower than the others.
 const MAX_LAGGING_CHECKS: u32 = 3;
 
 /// The result of one check.
@@ -24,7 +24,7 @@ const MAX_LAGGING_CHECKS: u32 = 3;
 enum Standing {
     /// No other server would serve the nodes better.
     Current,
-    /// A follower that is seconds behind, and applies entries.
+    /// A follower that is seconds behind and applies entries, or a server that lacks the CPU time to tell.
     Lagging,
     CutOff,
 }
@@ -39,10 +39,12 @@ pub async fn monitor(consensus: Consensus, quorum_lost: Arc<Notify>, cancel: Can
 
 async fn check(consensus: &Consensus) -> Standing {
     let applied_before = consensus.status().applied_index;
-    match consensus.read().await {
+    let (read, is_starved) = starvation::watch(consensus.read()).await;
+    match read {
         _ if consensus.is_stalled() => Standing::CutOff,
         Ok(_) | Err(ReadError::Refused(_)) => Standing::Current,
         Err(ReadError::Behind { .. }) if consensus.is_leader() => Standing::Current,
+        Err(_) if is_starved => Standing::Lagging,
         Err(ReadError::Behind { applied, index }) => {
             // Entries are applied in batches, so a member that has them may show no progress for a while.
             let has_entries = consensus.status().last_log_index >= index;
