@@ -12,6 +12,10 @@ use std::net::{IpAddr, SocketAddr};
 /// with a NodePort or an external address.
 const MAX_SAMPLES: (usize, usize) = (64, 512);
 
+/// A Service with this many endpoints keeps its targets, as long as at most [`MAX_KEPT_SERVICES`] do.
+const MIN_KEPT_ENDPOINTS: usize = 5;
+const MAX_KEPT_SERVICES: usize = 512;
+
 /// An endpoint's protocol, address and port.
 pub type Target = (Protocol, SocketAddr);
 
@@ -32,7 +36,7 @@ pub struct Usage {
     pub samples_are_partial: bool,
     /// The endpoints of this node that have addresses of their own, with the number of each.
     pub(super) own_addresses: BTreeMap<NamespacedName, PersistentMap<IpAddr, u32>>,
-    /// The endpoints of the large Services, kept so that a change visits only those that changed.
+    /// The endpoints of the larger Services, kept so that a change visits only those that changed.
     large: BTreeMap<NamespacedName, Targets>,
     /// The ranges of the cluster's pods.
     internal_cidrs: Vec<IpNet>,
@@ -83,7 +87,8 @@ impl Usage {
         targets.update(service.map(|service| service.endpoints.clone()).unwrap_or_default(), facts);
         let (local, remote) = (targets.local.clone(), targets.sample_remote());
         let own_addresses = Some(targets.own_addresses.clone()).filter(|addresses| !addresses.is_empty());
-        if service.is_some_and(is_large) {
+        let is_worth_keeping = targets.endpoints.len() >= MIN_KEPT_ENDPOINTS && self.large.len() < MAX_KEPT_SERVICES;
+        if is_worth_keeping || service.is_some_and(is_large) {
             self.large.insert(name.clone(), targets);
         }
         let external_ips: Vec<IpAddr> =

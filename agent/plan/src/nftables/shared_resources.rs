@@ -179,15 +179,10 @@ pub fn split_shared(elements: &mut Elements, ports: &[Port], family: Family) -> 
         | Set::Ranges(_) => key.to_address(family, 0).is_none_or(|address| !cluster_ips.contains(&address)),
         _ => false,
     };
-    let mut shared = Elements::new();
-    elements.retain(|key, data| {
-        let keep = !is_shared(key);
-        if !keep {
-            shared.insert(key.clone(), data.clone());
-        }
-        keep
-    });
-    shared
+    // Building a map from sorted elements is much faster than inserting or removing them one by one.
+    let (shared, own): (Vec<_>, Vec<_>) = std::mem::take(elements).into_iter().partition(|(key, _)| is_shared(key));
+    *elements = own.into_iter().collect();
+    shared.into_iter().collect()
 }
 
 /// Applies a [`ServiceChange`] to one family's resources and appends the resulting operations.
@@ -296,7 +291,8 @@ impl OpWriter<'_> {
     }
 
     fn diff_shared_elements(&mut self, name: &NamespacedName, before: &Elements, after: &Elements) {
-        let keys: BTreeSet<_> = before.keys().chain(after.keys()).collect();
+        let is_changed = |key: &&(Set, Bytes)| before.get(*key) != after.get(*key);
+        let keys: BTreeSet<_> = before.keys().chain(after.keys()).filter(is_changed).collect();
         for key in keys {
             if key.0 == Set::Hairpins {
                 self.update_hairpin(&key.1, before.contains_key(key), after.contains_key(key));
