@@ -166,6 +166,7 @@ impl Firewall {
         // Waiting blocks, so it has a thread of its own, which ends once the receiver is dropped.
         let forward = move || {
             while !sender.is_closed() {
+                let started = Instant::now();
                 match socket.wait_for_foreign_change(|chain| chain.starts_with(&own_chains)) {
                     // A full channel already holds a signal.
                     Ok(true) => drop(sender.try_send(())),
@@ -173,7 +174,7 @@ impl Firewall {
                     Err(error) => return tracing::warn!(%error, "cannot follow changes to the host's firewall"),
                 }
                 // Take a burst of notifications in one wakeup.
-                std::thread::sleep(MIN_PAUSE);
+                std::thread::sleep(MIN_PAUSE.saturating_sub(started.elapsed()));
             }
         };
         if let Err(error) = std::thread::Builder::new().name("firewall-watch".into()).spawn(forward) {

@@ -27,7 +27,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// Maximum passes to delete the session affinity entries of a removed endpoint. An entry added during one pass is found
 /// by the next.
@@ -460,17 +460,16 @@ impl Kernel<NftablesPlane> for Nftables {
                         tracing::debug!(%error, "failed to filter out nftables notifications for the agent's own changes");
                     }
                 }
+                let started = Instant::now();
                 match watch.wait_for_drift(|sender| sender == port.load(Ordering::Acquire)) {
-                    Ok(changed) => {
-                        keep_watching = callback(changed);
-                        // Handle a burst of notifications in one wakeup.
-                        std::thread::sleep(NOTIFICATION_PAUSE);
-                    }
+                    Ok(changed) => keep_watching = callback(changed),
                     Err(error) => {
                         tracing::error!(%error, "failed to receive nftables notifications; relying on periodic drift checks");
                         return;
                     }
                 }
+                // Handle a burst of notifications in one wakeup.
+                std::thread::sleep(NOTIFICATION_PAUSE.saturating_sub(started.elapsed()));
             }
         };
         std::thread::Builder::new().name("nftables-watch".into()).spawn(listen).map_err(watch_error)?;
