@@ -184,8 +184,11 @@ fn broken_way(way: Way, family: Family) -> HostCondition {
 /// The servers find the other node by the words "node NAME" in the message.
 fn broken_path(plan: &Plan, name: &str, outcome: Outcome, is_isolated: bool) -> HostCondition {
     let [unreachable, full_size_lost] = if is_isolated { ISOLATED_REASONS } else { [PEER_REASON; 2] };
-    let other_transport =
-        "if the network drops packets from pod addresses, run `fairlead network enable --transport vxlan`";
+    let other_transport = if plan.has_direct_routes() {
+        "; if the network drops packets from pod addresses, run `fairlead network enable --transport vxlan`"
+    } else {
+        ""
+    };
     match outcome {
         Outcome::FullSizeLost => {
             let mtu = plan.path_mtu;
@@ -198,11 +201,11 @@ fn broken_path(plan: &Plan, name: &str, outcome: Outcome, is_isolated: bool) -> 
         }
         Outcome::PodsLost => {
             let message = format!("node {name} answers, but containers here do not reach those there");
-            failing(CONDITION, PEER_REASON, &message, &format!("examine both hosts' firewalls; {other_transport}"))
+            failing(CONDITION, PEER_REASON, &message, &format!("examine both hosts' firewalls{other_transport}"))
         }
         _ => {
             let message = format!("the host of node {name} answers, but its pod range does not");
-            failing(CONDITION, unreachable, &message, &format!("{}; {other_transport}", open_port_advice(plan)))
+            failing(CONDITION, unreachable, &message, &format!("{}{other_transport}", open_port_advice(plan)))
         }
     }
 }
