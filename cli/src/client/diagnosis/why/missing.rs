@@ -7,15 +7,21 @@ use crate::client::diagnosis::findings::Finding;
 pub(super) fn diagnose_missing_service(facts: &ServiceFacts) -> Diagnosis {
     let ServiceFacts { namespace, name, .. } = facts;
     let other_namespace = facts.other_services.iter().find_map(|path| path.strip_suffix(&format!("/{name}")));
+    // `why pod/web` looks for a Service in the namespace `pod`.
+    let is_other_kind = matches!(namespace.as_str(), "pod" | "pods" | "node" | "nodes" | "deploy" | "deployment");
     let next = match other_namespace {
+        _ if is_other_kind => format!("fairlead describe {namespace} {name}"),
         Some(other) => format!("fairlead why {name} -n {other}"),
         None => format!("fairlead get services -n {namespace}"),
     };
     let mut similar: Vec<_> =
         facts.other_services.iter().filter(|path| is_similar(path, namespace, name)).cloned().collect();
     similar.truncate(MAX_LISTED);
-    let details =
+    let mut details =
         if similar.is_empty() { Vec::new() } else { vec![format!("similar Services: {}", similar.join(", "))] };
+    if is_other_kind {
+        details.push("`why` diagnoses only Services, given as NAME or NAMESPACE/NAME".to_owned());
+    }
     let text = format!("Service {name} not found in namespace {namespace}");
     Diagnosis { findings: vec![Finding::wrong(text, next.clone()).with_details(details)], next_command: next }
 }

@@ -174,6 +174,12 @@ fn reports_first_failure_and_next_command() {
             "fairlead why web -n team",
         ),
         (
+            facts_with(|facts| (facts.service, facts.namespace) = (None, "pod".into())),
+            "Service web not found in namespace pod",
+            "`why` diagnoses only Services, given as NAME or NAMESPACE/NAME",
+            "fairlead describe pod web",
+        ),
+        (
             facts_with(|facts| facts.service = None),
             "Service web not found in namespace default",
             "",
