@@ -14,7 +14,9 @@ pub fn evaluate_status(status: &PolicyStatus) -> Vec<Finding> {
     let count = status.policies;
     let mut findings = Vec::new();
     for node in status.nodes.iter().filter(|node| !node.problem.is_empty()) {
-        let text = format!("node {} does not apply the NetworkPolicies: {}", node.name, node.problem);
+        // A stopped agent leaves its rules in place.
+        let policies = if node.live { "the NetworkPolicies" } else { "changes to the NetworkPolicies" };
+        let text = format!("node {} does not apply {policies}: {}", node.name, node.problem);
         let hint = format!("on {}, read `journalctl -u fairlead-agent`", node.name);
         let breaks_isolation = node.live && count > 0 && status.mode() == PolicyMode::Enforce;
         findings.push(if breaks_isolation { Finding::wrong(text, hint) } else { Finding::warn(text, hint) });
