@@ -15,6 +15,7 @@ from deploy.test.hosts.catalog import profile
 from deploy.test.hosts.traffic import flows, listen, send
 
 NFTABLES_ONLY = {"iptables": "this data plane does not program rules with nft", **NO_NFTABLES}
+IPTABLES_ONLY = dict.fromkeys(("nftables", "ipvs"), "this data plane looks addresses up in a map")
 BACKENDS = [f"sticky-{number}" for number in range(8)]
 
 
@@ -100,6 +101,31 @@ def affinity(case):
         finally:
             stop.set()
         churning.result()
+
+
+@profile("many-services", "KUBE-SERVICES is split by address, traced and repaired", excluded=IPTABLES_ONLY)
+def many_services(case):
+    def range_chains():
+        return [word for word in case.n1.run("iptables", "-t", "nat", "-S").stdout.split() if "-RANGE" in word]
+
+    case.build()
+    case.start(case.ordinary_flows())
+    paths = case.standard_services()
+    case.expect_working("a few Services", paths)
+    case.expect("they have kube-proxy's layout", range_chains())
+
+    spec = {"type": "ClusterIP", "selector": {"app": "remote"}}
+    case.cluster.apply([service_manifest(f"more-{number}", [4], **spec) for number in range(100)])
+    case.cluster.program_a_change()
+    case.expect("many are split", [] if range_chains() else ["there is no chain for a range"])
+    case.expect_working("many Services", paths)
+    traced = case.cluster.cli("trace", "n1", "default/remote:80").stdout
+    case.expect("trace finds the endpoint", [] if case.n2.ip[4] in traced else [traced])
+
+    for chain in set(range_chains()):
+        case.n1.run("iptables", "-w", "-t", "nat", "-F", chain)
+    case.eventually("emptied ranges are repaired", lambda: drift(case, 1))
+    case.expect_traffic("traffic after the repair", paths)
 
 
 def drift(case, runs):
