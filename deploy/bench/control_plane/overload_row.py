@@ -18,6 +18,8 @@ from deploy.harness.system import Failure
 # An agent surveys ten hosts a second, and must have heard a host before it can miss it.
 SETTLE_SECONDS = 8
 SAMPLE_SECONDS = 2
+# Starting all agents at once is an overload of its own, which the row real-nodes-equal measures.
+JOIN_AT_ONCE = 50
 # The cluster is idle again when it uses at most this many times the CPU time that it used before the first fault.
 IDLE_FACTOR = 1.3
 TRACKED_FLOWS = 200_000
@@ -36,7 +38,7 @@ def agent_millis(fleet: Fleet, hosts: list[Host]) -> float:
 
 def start(bench: Bench, count: int) -> Fleet:
     fleet = Fleet(bench, count)
-    fleet.join()
+    fleet.join(at_once=JOIN_AT_ONCE)
     fleet.burst()
     time.sleep(SETTLE_SECONDS)
     return fleet

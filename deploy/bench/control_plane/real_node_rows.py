@@ -68,15 +68,21 @@ class Fleet:
         logs = "".join(f"\n--- {agent.name}\n{agent.log.read_text()[-1000:]}" for agent in unready[:3])
         return f"{len(unready)} nodes are not ready{logs}"
 
-    def join(self) -> float:
-        """Starts all agents at once, and returns the seconds until every node is ready."""
+    def join(self, at_once: int | None = None) -> float:
+        """Starts the agents, by default all at once, and returns the seconds until every node is ready."""
         started = time.monotonic()
         for number, host in enumerate(self.hosts):
+            if at_once and number % at_once == 0:
+                self.wait_for_nodes()
             workloads, labels = workloads_directory(host), {"app": "web", "group": f"g{number % self.groups}"}
             probe = {"tcpSocket": {"port": TARGET_PORT}}
             save_workload(workloads, "web", labels=labels, ports=[TARGET_PORT], readinessProbe=probe)
             self.agents[host] = self.cluster.start_agent(host, workloads=workloads, niceness=self.agent_niceness)
-        return self.seconds_until("all nodes are ready", lambda: len(self.ready_since()) == len(self.hosts), started)
+        self.wait_for_nodes()
+        return time.monotonic() - started
+
+    def wait_for_nodes(self) -> None:
+        self.seconds_until("all nodes are ready", lambda: len(self.ready_since()) == len(self.agents))
 
     def ready_since(self) -> dict[str, str]:
         """Returns when each ready node became so."""
