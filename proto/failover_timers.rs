@@ -123,6 +123,8 @@ pub(crate) mod ejection {
     pub const STEP_INTERVAL: Duration = Duration::from_millis(100);
     /// The same while all is well. The kernel notes the time of each SYN, so it need not be seen before it is overdue.
     pub const CALM_STEP_INTERVAL: Duration = MIN_SUSPICION_DELAY.saturating_add(STEP_INTERVAL);
+    /// The same on an overloaded host.
+    pub const OVERLOADED_STEP_INTERVAL: Duration = Duration::from_millis(400);
     /// A step that is later than this follows a stall.
     pub const MAX_LATENESS: Duration = Duration::from_millis(500);
     /// An endpoint is suspected once a SYN has been unanswered for twice its round-trip time, and at least this long.
@@ -170,6 +172,8 @@ pub(crate) mod agent_stream {
     pub const MIN_BACKOFF: Duration = Duration::from_millis(100);
     /// The longest delay before an agent connects again.
     pub const MAX_BACKOFF: Duration = Duration::from_secs(3);
+    /// The same on an overloaded host that owns no addresses.
+    pub const OVERLOADED_MAX_BACKOFF: Duration = Duration::from_secs(6);
     /// How long an agent waits for a server to confirm that its view is current.
     pub const CONFIRM_TIMEOUT: Duration = Duration::from_secs(2);
     /// How long a leaving agent waits for its traffic to be handed over.
@@ -281,6 +285,7 @@ const _: () = {
     assert!(ms(leader::OWNER_SILENCE) > ms(agent_stream::OWNER_HEARTBEAT_INTERVAL) + reconnection);
     // After the leader was cut off, every agent gets two attempts.
     assert!(ms(leader::RECONNECT_TIME) >= 2 * reconnection);
+    assert!(ms(leader::RECONNECT_TIME) > 2 * ms(agent_stream::OVERLOADED_MAX_BACKOFF));
     // A leaving agent waits for as long as the server may take to hand its traffic over.
     assert!(ms(agent_stream::LEAVE_TIMEOUT) > ms(server_stream::HANDOVER_TIMEOUT));
 };
@@ -289,14 +294,14 @@ const _: () = {
 const _: () = {
     // The kernel still remembers the SYN when the slowest endpoint is suspected.
     assert!(ms(ejection::UNANSWERED_TIMEOUT) > ms(ejection::MAX_SUSPICION_DELAY) + ms(ejection::STEP_INTERVAL));
-    assert!(ms(ejection::UNANSWERED_TIMEOUT) > ms(ejection::CALM_STEP_INTERVAL.saturating_mul(2 * OVERLOAD_FACTOR)));
     // These are the bounds of a `clamp`, which would panic otherwise.
     assert!(ms(ejection::MAX_SUSPICION_DELAY) >= ms(ejection::MIN_SUSPICION_DELAY));
     // An ordinary step is never taken for a stall.
     assert!(ms(ejection::MAX_LATENESS) > 2 * ms(ejection::STEP_INTERVAL));
     // A dead endpoint nearby is ejected before TCP repeats the client's SYN after a second, and before a path probe
     // blames the node for it. A confirmation makes four attempts.
-    let suspicion = ms(ejection::MIN_SUSPICION_DELAY) + ms(ejection::STEP_INTERVAL);
+    let suspicion = ms(ejection::OVERLOADED_STEP_INTERVAL);
+    assert!(suspicion >= ms(ejection::CALM_STEP_INTERVAL));
     let confirmation = 3 * ms(ejection::STAGGER) + ms(ejection::MIN_RESPONSE_TIME);
     assert!(1_000 > suspicion + confirmation);
     assert!(ms(path::GRACE) > suspicion + confirmation);

@@ -29,7 +29,7 @@ pub(crate) fn record_wakeup(deadline: Instant) {
     let was_overloaded = lateness.is_overloaded(now);
     lateness.record(now.saturating_duration_since(deadline), now);
     if lateness.is_overloaded(now) && !was_overloaded {
-        tracing::info!("the agent keeps waiting for a CPU; it makes fewer routine checks while that lasts");
+        tracing::info!("the agent keeps running late, probably for lack of CPU time, so it makes fewer routine checks");
     }
 }
 
@@ -42,12 +42,19 @@ pub(crate) fn stretch(usual: Duration) -> Duration {
 struct Lateness {
     mean: Duration,
     overloaded_until: Option<Instant>,
+    /// When the last long pause ended.
+    resumed_at: Option<Instant>,
 }
 
 impl Lateness {
-    const NONE: Self = Self { mean: Duration::ZERO, overloaded_until: None };
+    const NONE: Self = Self { mean: Duration::ZERO, overloaded_until: None, resumed_at: None };
 
     fn record(&mut self, lateness: Duration, now: Instant) {
+        // Each of the agent's loops notices the same pause, which must count only once.
+        let lateness = self.resumed_at.map_or(lateness, |at| lateness.min(now.saturating_duration_since(at)));
+        if lateness > MAX_SAMPLE {
+            self.resumed_at = Some(now);
+        }
         self.mean = (self.mean * (SAMPLES - 1) + lateness.min(MAX_SAMPLE)) / SAMPLES;
         if self.mean > MAX_MEAN_LATENESS && lateness > MAX_MEAN_LATENESS {
             self.overloaded_until = Some(now + HOLD);
@@ -75,8 +82,21 @@ mod tests {
     fn a_coarse_clock_and_a_single_pause_are_no_overload() {
         let now = Instant::now();
         assert!(!after(1_000, 10, now).is_overloaded(now));
-        // Each of the agent's loops notices the same pause.
-        assert!(!after(5, 60_000, now).is_overloaded(now));
+        assert!(!after(20, 60_000, now).is_overloaded(now));
+    }
+
+    #[test]
+    fn repeated_pauses_are_an_overload() {
+        let pause = Duration::from_millis(500);
+        let mut now = Instant::now();
+        let mut lateness = Lateness::NONE;
+        for _ in 0..20 {
+            now += pause;
+            for _agent_loop in 0..3 {
+                lateness.record(pause, now);
+            }
+        }
+        assert!(lateness.is_overloaded(now));
     }
 
     #[test]

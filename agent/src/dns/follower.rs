@@ -182,7 +182,7 @@ impl Follower {
             find_faster(&certificate, &followed, server).await
         });
         loop {
-            let deadline = pending_since.unwrap_or_else(Instant::now) + stretch(BARRIER_TIMEOUT);
+            let deadline = pending_since.unwrap_or_else(Instant::now) + BARRIER_TIMEOUT;
             let has_progressed = traffic.progress();
             tokio::select! {
                 // A message that has arrived takes precedence over the timeout.

@@ -3,7 +3,9 @@
 //! There are two kinds of scans. A *rescue* deletes the entries of pending connections to endpoints that have left the
 //! rules. A *survey* finds the new connections, where the kernel has no handshake sets.
 
-use crate::failover_timers::ejection::{CALM_STEP_INTERVAL, MIN_SUSPICION_DELAY, STEP_INTERVAL};
+use crate::failover_timers::ejection::{
+    CALM_STEP_INTERVAL, MIN_SUSPICION_DELAY, OVERLOADED_STEP_INTERVAL, STEP_INTERVAL,
+};
 use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::{ConntrackSocket, in_namespace};
 use crate::kernel::time_budget::TimeBudget;
@@ -224,7 +226,7 @@ impl Detection {
         metrics::counter!("fairlead_agent_outlier_probes_total").increment(step.probes);
         // Regular steps fall on the agent's common beat, so that its loops wake up together.
         let wanted_at = if step.is_calm && self.signal.is_calm() {
-            next_beat(Instant::now(), overload::stretch(CALM_STEP_INTERVAL))
+            next_beat(Instant::now(), overload::stretch(CALM_STEP_INTERVAL).min(OVERLOADED_STEP_INTERVAL))
         } else {
             step.next_at.min(next_beat(Instant::now(), STEP_INTERVAL))
         };

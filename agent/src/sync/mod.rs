@@ -20,6 +20,7 @@ mod updates;
 
 use self::local_diagnosis::LocalDiagnostics;
 use crate::diagnostics::queries::DataplaneQueries;
+use crate::failover_timers::agent_stream::OVERLOADED_MAX_BACKOFF;
 use crate::host_monitor::SilentHosts;
 use crate::outlier::Ejections;
 use crate::path::Paths;
@@ -303,6 +304,11 @@ impl SyncClient {
         })
     }
 
+    /// An owner of addresses loses them if it stays silent, so it makes no allowance for overload.
+    fn must_reconnect_soon(&self) -> bool {
+        *self.failover.link.owns_addresses().borrow()
+    }
+
     /// Opens one stream after another. Returns only if there are no servers.
     async fn reconnect(&mut self) {
         // A random start spreads the agents over the servers.
@@ -370,7 +376,10 @@ impl SyncClient {
                 Err(StreamEnd::Goodbye(_)) => Outcome::Rejected,
                 Err(_) => Outcome::Failed,
             };
-            let delay = crate::overload::stretch(rotation.on_end(outcome, lasted, Instant::now()));
+            let mut delay = rotation.on_end(outcome, lasted, Instant::now());
+            if !self.must_reconnect_soon() {
+                delay = crate::overload::stretch(delay).min(OVERLOADED_MAX_BACKOFF);
+            }
             if end.as_ref().is_err_and(needs_new_certificate) {
                 self.certificate.on_rejected();
             } else if rotation.take_rejoin() {

@@ -15,7 +15,7 @@ const FAILOVER_PERIOD: Duration = Duration::from_secs(4);
 const AVOID_PERIOD: Duration = Duration::from_secs(10);
 
 /// Time limit for the response to a Hello. The server may have to find its leader first.
-const MIN_HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const MIN_HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit doubles up to this while servers exceed it. Overloaded servers would otherwise do nothing but register
 /// agents that have just given up.
 const MAX_HELLO_TIMEOUT: Duration = Duration::from_secs(20);
@@ -90,6 +90,7 @@ impl Rotation {
 
     /// Records that a stream which a server had accepted has ended.
     pub(super) fn on_disconnect(&mut self, now: Instant) {
+        self.hello_timeout = MIN_HELLO_TIMEOUT;
         self.avoid_until = now + AVOID_PERIOD;
     }
 
@@ -108,8 +109,6 @@ impl Rotation {
         };
         if outcome == Outcome::Mute {
             self.hello_timeout = (self.hello_timeout * 2).min(MAX_HELLO_TIMEOUT);
-        } else if !lasted.is_zero() {
-            self.hello_timeout = MIN_HELLO_TIMEOUT;
         }
         let delay = if starts_over { MIN_BACKOFF } else { self.backoff };
         self.backoff = (delay * 2).min(MAX_BACKOFF);
@@ -153,7 +152,7 @@ mod tests {
             assert_eq!(rotation.hello_timeout().as_secs(), expected_s);
         }
         assert_eq!(rotation.on_end(Outcome::Mute, Duration::ZERO, now), MAX_BACKOFF);
-        rotation.on_end(Outcome::Failed, STABLE_AFTER * 2, now);
+        rotation.on_disconnect(now);
         assert_eq!(rotation.hello_timeout(), MIN_HELLO_TIMEOUT);
     }
 

@@ -1,6 +1,7 @@
 //! Opens one sync stream, and exchanges its messages until it ends.
 
 use super::queries::Queries;
+use super::rotation::MIN_HELLO_TIMEOUT;
 use super::sender::StreamSender;
 use super::server_watch::{Interruption, ServerWatch, next_value};
 use super::{MAX_PARTS, StreamEnd, SyncClient, new_run_id};
@@ -77,9 +78,14 @@ impl SyncClient {
         next_server: BoxFuture<'static, String>,
     ) -> Result<Interruption, StreamEnd> {
         self.watch_server(server, watch);
+        let (connect_timeout, hello_timeout) = if self.must_reconnect_soon() {
+            (CONNECT_TIMEOUT, MIN_HELLO_TIMEOUT)
+        } else {
+            (crate::overload::stretch(CONNECT_TIMEOUT), hello_timeout)
+        };
         let transport = self.certificate.transport(server).await?;
         let channel = tokio::select! {
-            channel = connect(server, &transport, &self.greeting.hello) => channel?,
+            channel = connect(server, &transport, &self.greeting.hello, connect_timeout) => channel?,
             interruption = watch.interruption() => return Ok(interruption),
         };
 
@@ -326,13 +332,13 @@ fn keepalive_interval(hello: &Hello) -> Duration {
 }
 
 /// Opens an HTTP/2 connection to `server`, which is `host:port` with an optional scheme.
-async fn connect(server: &str, transport: &Transport, hello: &Hello) -> Result<Channel, StreamEnd> {
+async fn connect(server: &str, transport: &Transport, hello: &Hello, timeout: Duration) -> Result<Channel, StreamEnd> {
     let authority = server.split_once("://").map_or(server, |(_, authority)| authority);
     // The scheme is always `http`, because `transport` adds TLS itself.
     let uri = format!("http://{authority}");
     let keepalive = keepalive_interval(hello);
     let endpoint = Endpoint::from_shared(uri)?
-        .connect_timeout(crate::overload::stretch(CONNECT_TIMEOUT))
+        .connect_timeout(timeout)
         .tcp_nodelay(true)
         .http2_keep_alive_interval(keepalive)
         .keep_alive_timeout(keepalive)
