@@ -22,6 +22,7 @@ pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow
     let mode = plan::select_mode(&host, args.mode)?;
     host.uses_tls = uses_tls(&host, mode).await?;
     host.leased = leased_servers(Path::new("/"));
+    host.avoids_restart = args.avoids_restart;
     let cluster = cluster::discover(global, args.state_dir, args.cluster_domain).await?;
     let own = upstreams::own(&host.files).await;
     let needs =

@@ -82,6 +82,9 @@ pub struct InstallArgs {
     /// Also list servers whose upstreams are not this host's name servers. Names may then resolve differently
     #[arg(long)]
     allow_other_upstreams: bool,
+    /// Set by `init` and `join`, whose users do not expect a running resolver to pause.
+    #[arg(skip)]
+    avoids_restart: bool,
     /// Test the name servers and print the changes without making them
     #[arg(long)]
     dry_run: bool,
@@ -133,6 +136,7 @@ pub async fn install_on_node(global: &GlobalOptions, servers: Option<Vec<String>
         ndots: earlier.as_ref().and_then(|settings| settings.ndots),
         verify: Vec::new(),
         allow_other_upstreams: false,
+        avoids_restart: true,
         dry_run: false,
     };
     let namespace = global.namespace.clone().or(earlier.map(|settings| settings.namespace));

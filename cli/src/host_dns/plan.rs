@@ -66,6 +66,8 @@ pub struct Host {
     pub has_refresh_unit: bool,
     /// Whether systemd-resolved asks a name server over TLS.
     pub uses_tls: bool,
+    /// Whether a mere improvement waits for the next restart of systemd-resolved, because lookups fail during one.
+    pub avoids_restart: bool,
     /// The name servers of the newest DHCP lease.
     pub leased: Vec<Server>,
     /// The name servers that work today, if they have been looked for.
@@ -320,6 +322,14 @@ pub fn is_copy_of_set_up(files: &HostFiles) -> bool {
         && listed.servers.iter().any(|server| fairlead.contains(&server.ip))
 }
 
+/// Returns whether the drop-in `text` has the domains and all name servers of the installed one.
+fn only_extends_drop_in(files: &HostFiles, text: &str) -> bool {
+    let old = ResolvedConf::parse(files.resolved_config(DROP_IN));
+    let new = ResolvedConf::parse([text.as_bytes()]);
+    let is_kept = |server: &Server| new.servers.iter().any(|listed| listed.ip == server.ip);
+    old.domains == new.domains && old.servers.iter().all(is_kept)
+}
+
 impl Plan {
     /// Adds the step that turns the `current` content of a file into the `desired` one. `None` is a missing file.
     fn set_file(&mut self, path: &'static str, current: Option<&[u8]>, desired: Option<&[u8]>) {
@@ -436,7 +446,14 @@ impl Plan {
         // An earlier run may have ended between writing the file and the restart.
         let in_use = ResolvConf::parse(files.resolved_uplinks.as_deref().unwrap_or_default()).servers;
         let is_loaded = settings.name_servers.iter().all(|address| in_use.iter().any(|server| server.ip == *address));
-        if self.steps.len() > steps_before || !is_loaded {
+        let has_changed = self.steps.len() > steps_before;
+        let is_working = host.resolved.is_some_and(|unit| unit.is_active)
+            && in_use.iter().any(|server| server.ip == NODE_LOCAL_ADDRESS);
+        if host.avoids_restart && is_working && only_extends_drop_in(files, &text) {
+            if has_changed {
+                self.warnings.push(format!("the additions to /{DROP_IN} take effect when systemd-resolved restarts"));
+            }
+        } else if has_changed || !is_loaded {
             self.restart_resolved(host, true);
         }
         if settings.ndots.is_some() {

@@ -334,6 +334,27 @@ fn drop_in_replaces_global_servers_and_keeps_domains() {
 }
 
 #[test]
+fn repeated_join_does_not_restart_resolved_for_additions() {
+    let installed = "169.254.74.53 10.0.0.11";
+    let root = Root::with_resolved(&[("etc/systemd/resolved.conf", "[Resolve]\nDNS=192.0.2.1\n")]);
+    let restarts = |avoids_restart, settings: Settings| {
+        let host = Host { has_systemd: true, resolved: RUNNING, avoids_restart, ..root.host() };
+        plan::install(&host, Mode::Resolved, &settings).unwrap().steps.contains(&Step::RestartResolved)
+    };
+    assert!(restarts(true, settings(installed)), "the first set-up");
+    root.install(installed);
+    assert!(restarts(true, settings(installed)), "an interrupted set-up");
+
+    root.write(UPLINKS, "nameserver 169.254.74.53\nnameserver 10.0.0.11\n");
+    root.write(DROP_IN, root.text(DROP_IN).replace(render::NO_NEGATIVE_CACHE, ""));
+    assert!(!restarts(true, settings(installed)), "the cache setting");
+    assert!(!restarts(true, settings(NODE)), "a further server");
+    assert!(restarts(false, settings(NODE)), "dns install");
+    assert!(restarts(true, settings("169.254.74.53 10.0.0.12")), "a server has left");
+    assert!(restarts(true, Settings { namespace: "prod".into(), ..settings(installed) }), "another namespace");
+}
+
+#[test]
 fn drop_in_keeps_the_hosts_cache_setting() {
     let root = Root::with_resolved(&[("etc/systemd/resolved.conf", "[Resolve]\nDNS=192.0.2.1\nCache=no\n")]);
     root.install(NODE);
