@@ -3,11 +3,13 @@
 # asked all the while: requests sent and failed are counted in each phase. The exit status is 0 only if all held; nothing is left.
 # Usage: deploy.sh FAIRLEAD [NEWER]    the program, and one of a later version, to which it is upgraded
 # SHORT=1: three hosts; site in check mode, site, site again, traffic and names, units that are restarted, reset, the tutorial, one seed of the lifecycle. Otherwise six, and everything else.
+# RELEASED=FILE: the program of the latest release, whose cluster the full form upgrades.
 # PHASES="a b": only these, for trying. KEEP=1: the hosts stay up (hosts.sh down). REPORT=FILE: the report as JSON.
 set -euo pipefail
 fairlead=$(realpath -m "${1:?usage: deploy.sh FAIRLEAD [NEWER]}")
 newer=${2:-}
 [ -z "$newer" ] || newer=$(realpath -m "$newer")
+released=${RELEASED:+$(realpath -m "$RELEASED")}
 cd "$(dirname "$0")"
 [ -x "$fairlead" ] || { echo "deploy.sh: $fairlead is not there" >&2; exit 1; }
 [ "$(id -u)" = 0 ] || { echo "deploy.sh: containers and network namespaces need root" >&2; exit 1; }
@@ -24,6 +26,7 @@ rows=() json=() title="" begun=0 result=FAILED
 . ./deploy_tutorial.sh
 . ./deploy_mishaps.sh
 . ./deploy_lifecycle.sh
+. ./deploy_release_upgrade.sh
 . ./deploy_engines.sh
 
 finish() {
@@ -41,6 +44,6 @@ trap 'result=stopped; exit 143' TERM HUP
 trap 'fail "a command failed, as said above"' ERR
 
 phases=${PHASES:-$([ -n "$short" ] && echo "up virgin site again traffic dns units reset tutorial dhcp lifecycle" ||
-  echo "up virgin site again traffic dns units upgrade add remove power backup rotate quorum reset tutorial tutorial_again pod_network mishaps refusals interruptions adoption down up engines down up dhcp lifecycle")}
+  echo "up virgin site again traffic dns units upgrade add remove power backup rotate quorum reset tutorial tutorial_again pod_network mishaps refusals interruptions adoption down up engines down up dhcp release_upgrade lifecycle")}
 for phase in $phases; do "phase_$phase"; done
 result="all held"

@@ -1,0 +1,83 @@
+# shellcheck shell=bash disable=SC2154,SC2034 # deploy.sh and the files that it sources set hosts, run and three, and read roles
+# Sourced by deploy.sh: a cluster that the latest release has set up with `init` and `join` gets this version's package,
+# host by host, while clients use it.
+
+# Packs the released program with its own units, settings and maintainer scripts.
+build_released_package() {
+  local commit tree=$run/released
+  commit=$(awk '/^[0-9]/ && $2 != "-" {commit = $2} END {print commit}' ../../cli/tests/compatibility/releases.txt)
+  git clone --quiet --shared --no-checkout ../.. "$tree"
+  git -C "$tree" checkout --quiet "$commit"
+  strip -o "$tree/fairlead" "$released"
+  # A development build loads the copy of RocksDB that phase_up has put there.
+  patchelf --add-rpath /opt/rocksdb "$tree/fairlead"
+  mv "$(DEVELOPMENT=1 "$tree/deploy/build/deb.sh" "$tree/fairlead" "$run")" "$run/released.deb"
+}
+
+create_released_cluster() {
+  local host
+  for host in $three; do
+    on "$host" 'cat > /root/released.deb' < "$run/released.deb"
+    succeeds "$host" 'dpkg --purge fairlead && dpkg --install /root/released.deb'
+    roles["$host"]=none
+  done
+  succeeds flh1 'fairlead init --skip-checks'
+  roles[flh1]=server
+  join_as flh2 server
+  join_as flh3 server
+  for host in $three; do expose_hello "$host"; done
+}
+
+# Each host asks the Service by name, ten times a second and for at most ten minutes.
+start_clients() {
+  # shellcheck disable=SC2016 # the host expands it
+  local host request='curl -sSf -m 3 -o /dev/null http://hello/ && echo passed || echo failed on $(hostname) at $(date -Ins)'
+  for host in $three; do
+    succeeds "$host" "systemd-run --unit=requests --property=RuntimeMaxSec=600 \
+      sh -c 'while sleep 0.1; do $request; done > /root/requests 2>&1'"
+  done
+}
+
+stop_clients() {
+  local host
+  for host in $three; do on "$host" 'systemctl stop requests; cat /root/requests'; done > "$run/requests"
+}
+
+# Prints what identifies each Service.
+service_identities() {
+  on flh1 fairlead get services -A -o json | jq -c '.items[] | [.metadata.uid, .spec.clusterIPs, .spec.ports]'
+}
+
+saves_backups() { [ -n "$(on "$1" ls /var/lib/fairlead/backups 2> /dev/null)" ]; }
+
+# Needs phase_dhcp.
+phase_release_upgrade() {
+  local host before
+  step "a cluster of the latest release"
+  [ -x "$released" ] || fail "set RELEASED to the program of the latest release"
+  build_packages
+  build_released_package
+  create_released_cluster
+  expect_working_cluster
+  before=$(service_identities)
+  held "package $(dpkg-deb --field "$run/released.deb" Version)"
+
+  step "its package upgrade under load"
+  start_clients
+  for host in $three; do
+    succeeds "$host" 'DEBIAN_FRONTEND=noninteractive apt-get install -y /root/current.deb < /dev/null'
+    expect_working_cluster
+  done
+  # The changelog asks for this.
+  for host in $three; do succeeds "$host" 'fairlead join'; done
+  expect_working_cluster
+  stop_clients
+  ! grep -v passed "$run/requests" || fail "requests failed during the upgrade"
+  [ "$(service_identities)" = "$before" ] || fail "the Services have changed"
+  for host in $three; do within 90 "$host saves no backup" saves_backups "$host"; done
+  held "all $(wc -l < "$run/requests") requests passed, and the servers save backups"
+
+  event_reboot flh1
+  expect_working_cluster
+  held "the upgraded units work at boot"
+}
