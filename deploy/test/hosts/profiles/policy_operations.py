@@ -160,6 +160,9 @@ def survive_and_lift(cluster, paths):
     case, agent = cluster.case, cluster.case.agents[cluster.case.n1]
     from_outside = cluster.direct(case.lan, "db") + cluster.direct("api", "log")
 
+    def first_problem():
+        return json.loads(case.report("policy", "status").stdout)["nodes"][0]["problem"]
+
     def on_n1(*command):
         case.n1.run(BINARY, "policy", *command, "--state-dir", state_directory(case.n1))
 
@@ -176,8 +179,7 @@ def survive_and_lift(cluster, paths):
     on_n1("lift")
     cluster.expect("lifted", from_outside)
     case.expect_exit("check fails meanwhile", 1, "check")
-    nodes = json.loads(case.report("policy", "status").stdout)["nodes"]
-    case.expect("status says why", lacks(nodes[0]["problem"], "lifted"))
+    case.eventually("status says why", lambda: lacks(first_problem(), "lifted"))
     agent.restart()
     cluster.expect("lifted after a restart", from_outside)
     on_n1("restore")
