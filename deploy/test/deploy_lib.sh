@@ -34,6 +34,8 @@ report() {
 
 # on NAME COMMAND…: as root there
 on() { $hosts ssh "$@"; }
+# Ansible refuses non-blocking streams, and an ssh connection that ends with its host leaves ours that way.
+galaxy() { "$ansible/bin/ansible-galaxy" "$@" < /dev/null > "$run/galaxy.log" 2>&1 || { cat "$run/galaxy.log"; false; }; }
 # fl COMMAND…: the command line as the administrator, on the first server that lives
 speaker=flh1
 servers() { local one; for one in $(members servers); do printf '10.77.0.1%s:7400,' "${one#flh}"; done | sed 's/,$//'; }
@@ -55,8 +57,8 @@ inventory() {
 tools() {
   ansible=$(../build/ansible.sh)
   rm -rf "$run/collections" "$run/built"
-  (cd ../ansible && "$ansible/bin/ansible-galaxy" collection build --output-path "$run/built" . > /dev/null)
-  ANSIBLE_COLLECTIONS_PATH=$run/collections "$ansible/bin/ansible-galaxy" collection install --offline -p "$run/collections" "$run"/built/*.tar.gz > /dev/null
+  (cd ../ansible && galaxy collection build --output-path "$run/built" .)
+  ANSIBLE_COLLECTIONS_PATH=$run/collections galaxy collection install --offline -p "$run/collections" "$run"/built/*.tar.gz
   cat > "$run/ansible.cfg" <<CFG
 [defaults]
 inventory = $run/inventory.ini

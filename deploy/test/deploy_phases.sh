@@ -17,7 +17,7 @@ phase_up() {
   workload $all
   configure_resolvers
   for one in $all; do picture "$one" > "$run/before-$one"; done
-  held "$(echo $all | wc -w) Debian hosts, systemd $(on flh1 systemctl is-system-running --wait), $("$ansible/bin/ansible" --version | sed -n 1p)"
+  held "$(echo $all | wc -w) Debian hosts, systemd $(on flh1 systemctl is-system-running --wait), $("$ansible/bin/ansible" --version < /dev/null 2>&1 | sed -n 1p)"
 }
 
 phase_down() { $hosts down; }
