@@ -161,12 +161,12 @@ impl ChainNames {
         self.hashed("SEP", &[port_name, protocol, &endpoint.to_string()])
     }
 
-    /// Returns the `KUBE-EXT-RANGE…` chain, which has the entries of `shared_chain` for one range of addresses.
+    /// Returns the `KUBE-EXT-RANGE…` chain, which has the entries of `shared_chain` for one range of destinations.
     ///
     /// Earlier releases take that name for one of their own, so they remove the chain after a downgrade.
-    pub(crate) fn range(&self, shared_chain: &str, range: ipnet::IpNet) -> String {
+    pub(crate) fn range(&self, shared_chain: &str, range: &str) -> String {
         const LABEL: &str = "RANGE";
-        let mut name = self.hashed("EXT", &[shared_chain, &range.to_string()]);
+        let mut name = self.hashed("EXT", &[shared_chain, range]);
         let hash_start = name.len() - HASH_CHARS;
         name.replace_range(hash_start..hash_start + LABEL.len(), LABEL);
         name

@@ -1,8 +1,10 @@
-//! The layouts that an agent uses for speed: iptables chains that are split by address, and spare nftables classes.
+//! The layouts that an agent uses for speed: iptables chains that are split by destination, and spare nftables classes.
 
 use crate::common::{compile_iptables, endpoint, facts, service, view};
 use fairlead_agent::kernel::model::Tables;
-use fairlead_agent::plan::iptables::{Observed, bindings};
+use fairlead_agent::plan::iptables::{Observed, bindings, parse};
+use fairlead_agent::plan::service::Protocol;
+use fairlead_agent::plan::trace::Packet;
 use fairlead_agent::plan::{Desired, DiffStyle, Family, IptablesPlane, NftablesPlane, Plane, nftables};
 use fairlead_proto::view::NodeView;
 use rand::rngs::StdRng;
@@ -113,6 +115,86 @@ fn many_services_cost_a_packet_and_a_change_little() {
     // An agent that splits no chains removes those of the ranges.
     sync(&mut tables, &compile_iptables(&services_at(&addresses), &desired.facts));
     assert!(!tables.observed.render(&desired.facts.names).contains("RANGE"));
+}
+
+/// Returns Services with a TCP and a UDP NodePort each. Some have no endpoint, and some a health check on the next port.
+fn services_on(node_ports: &BTreeSet<u16>) -> NodeView {
+    let on = |port: &u16| {
+        let address = Ipv4Addr::from(0x0a60_0000 + u32::from(*port)).to_string();
+        let mut item =
+            service(&format!("s{port}"), &address, &[&format!("t:80:{port}/TCP"), &format!("u:80:{port}/UDP")]);
+        item.r#type = "NodePort".into();
+        if port.is_multiple_of(4) {
+            item.external_local = true;
+            item.health_check_node_port = u32::from(*port) + 1;
+        }
+        let backend = endpoint("10.244.0.1", "node2", &["t:80/TCP", "u:80/UDP"]);
+        (item, if port.is_multiple_of(3) { vec![] } else { vec![backend] })
+    };
+    view(&node_ports.iter().map(on).collect::<Vec<_>>())
+}
+
+/// Returns how many rules of the shared chains a TCP connection to `port` of the node passes.
+fn passed_to_port(observed: &Observed, port: u16) -> usize {
+    let leads_to_port = |text: &str| {
+        let ports = text.split_once("-m tcp --dport ")?.1.split_once(' ')?.0;
+        let (first, last) = ports.split_once(':')?;
+        Some((first.parse().unwrap()..=last.parse().unwrap()).contains(&port))
+    };
+    let mut passed = 0;
+    for space in observed.chains.keys() {
+        let mut chains = vec!["KUBE-NODEPORTS", "KUBE-EXTERNAL-SERVICES"];
+        while let Some(chain) = chains.pop() {
+            let lines = observed.chain(*space, chain);
+            passed += lines.len();
+            let jumps = lines.iter().filter(|line| leads_to_port(&line.text) == Some(true));
+            chains.extend(jumps.map(|line| line.jumps_to().unwrap()));
+        }
+    }
+    passed
+}
+
+#[test]
+fn split_chains_treat_every_node_port_like_flat_ones() {
+    for (seed, range) in [(0, 30_000..32_768), (1, 1..65_535)] {
+        let mut random = StdRng::seed_from_u64(seed);
+        let (mut ports, mut desired) = (BTreeSet::new(), optimized::<IptablesPlane>(&NodeView::default()));
+        let mut tables = programmed(&desired);
+        for count in [100, 500, 220, 0] {
+            ports.retain(|_| random.random_bool(f64::from(count) / 600.0));
+            while ports.len() < usize::try_from(count).unwrap() {
+                ports.insert(random.random_range(range.clone()));
+            }
+            let view = services_on(&ports);
+            tables.execute(&desired.update_all(&view).ops).unwrap();
+            assert_eq!(sync(&mut tables, &desired), 0, "seed {seed}, {count} Services");
+            for line in tables.observed.chains.values().flat_map(|chains| chains.values().flatten()) {
+                assert_eq!(parse::parse_rule(&line.text), line.rule);
+            }
+
+            let mut packets = Vec::new();
+            for port in ports.iter().flat_map(|port| [*port, port + 1]) {
+                let (source, destination) = ([192, 0, 2, 1].into(), (desired.facts.node_ips[0], port).into());
+                let packet = |protocol| Packet { source, destination, protocol, remembered: None };
+                packets.extend([Protocol::Tcp, Protocol::Udp].map(packet));
+            }
+            let behaviour = |tables: &Tables| {
+                let traces = IptablesPlane::trace(&tables.observed, &desired.facts, &packets);
+                let outcomes: Vec<_> = traces.into_iter().map(|trace| trace.ends).collect();
+                (outcomes, bindings::from_observed(&tables.observed, Family::V4, &desired.facts.names))
+            };
+            assert_eq!(behaviour(&tables), behaviour(&programmed(&compile_iptables(&view, &desired.facts))));
+            assert_eq!(tables.observed.render(&desired.facts.names).contains("NodePorts in"), count > 128);
+        }
+    }
+}
+
+#[test]
+fn many_node_ports_cost_a_connection_to_the_host_little() {
+    let ports: BTreeSet<u16> = (30_000..32_000).collect();
+    let tables = programmed(&optimized::<IptablesPlane>(&services_on(&ports)));
+    assert!(passed_to_port(&tables.observed, 5432) < 10);
+    assert!(ports.iter().all(|port| passed_to_port(&tables.observed, *port) < 150));
 }
 
 #[test]

@@ -19,14 +19,19 @@ FIREWALLS = {
     name: DEPLOY.parent / f"agent/src/host/ruleset/fixtures/{name.lower()}.iptables" for name in ("Docker", "ufw")
 }
 TRAFFIC = (NODE, UNRELATED)
+# Most of the default range. A connection to any port of a host passes their rules.
+NODE_PORTS = 2000
 Paths = list[dict[str, object]]
 
 
-def start_cluster(bench: Bench, services: int) -> FairleadStack:
+def start_cluster(bench: Bench, services: int, node_ports: int = 0) -> FairleadStack:
     stack = FairleadStack(bench)
     stack.cluster.cli("create", "addresspool", "lan", "--addresses", "10.0.3.1-10.0.3.99")
     stack.write([[create("Node", "other")]])
-    pods = [Pod(number, Service(f"app-{number}"), "other") for number in range(services)]
+    pods = []
+    for number in range(services):
+        kind = "NodePort" if number < node_ports else "ClusterIP"
+        pods.append(Pod(number, Service(f"app-{number}", type=kind), "other"))
     stack.write([[pod.service.create(), pod.create_running()] for pod in pods])
     return stack
 
@@ -57,7 +62,7 @@ def iptables(bench: Bench, figures: Figures, sizes: list[int]) -> None:
     for services in sizes:
         event = f"iptables mode / nftables mode, {services:,} Services"
         bench.announce(event)
-        stack = start_cluster(bench, services)
+        stack = start_cluster(bench, services, NODE_PORTS)
         controls = join(stack, add_site(bench.lab, "nft"), "nftables", services)
         paths = join(stack, add_site(bench.lab, "ipt"), "iptables", services)
         add_ratios(bench, figures, event, paths, controls, limit=1.3)

@@ -33,6 +33,7 @@ class Service:
     name: str
     namespace: str = "default"
     ports: int = 1
+    type: str = "ClusterIP"
 
     @property
     def path(self) -> str:
@@ -40,7 +41,8 @@ class Service:
 
     def create(self) -> Request:
         ports = [{"name": f"p{n}", "port": 80 + n, "targetPort": TARGET_PORT + n} for n in range(self.ports)]
-        return create("Service", self.name, self.namespace, spec={"selector": {"app": self.name}, "ports": ports})
+        spec = {"type": self.type, "selector": {"app": self.name}, "ports": ports}
+        return create("Service", self.name, self.namespace, spec=spec)
 
     def annotate(self) -> Request:
         """The client replaces @UNIQUE@ with a new value in every request."""

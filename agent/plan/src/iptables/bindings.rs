@@ -21,8 +21,8 @@ pub fn from_observed(observed: &Observed, family: Family, names: &ChainNames) ->
     let mut entries = [rules(&names.services()), rules(&names.node_ports())].concat();
     let mut range_chains = BTreeSet::new();
     while let Some(entry) = entries.pop() {
-        let is_range = entry.protocol.is_none() && entry.destination.is_some_and(|net| !net.negated);
-        if is_range
+        let is_address_range = entry.protocol.is_none() && entry.destination.is_some_and(|net| !net.negated);
+        if (is_address_range || entry.port_range().is_some())
             && let Some(chain) = entry.jumps_to()
             && range_chains.insert(chain)
         {

@@ -10,7 +10,7 @@
 use crate::compile::{Changes, Desired};
 use crate::flows::{self, Bindings, FlowSelector};
 use crate::iptables::bindings::from_observed as observed_bindings;
-use crate::iptables::dispatch::Tree;
+use crate::iptables::dispatch::Dispatch;
 use crate::iptables::observed::{Observed, ObservedRule};
 use crate::iptables::rule::Rule;
 use crate::iptables::{ChainNames, FamilyTable, IptablesPlane, Table};
@@ -221,14 +221,12 @@ impl<'a> DesiredTable<'a> {
     }
 
     fn split_shared_chains(&mut self) {
-        let mut chains = Vec::new();
+        let mut dispatch = Dispatch::default();
         for (shared_chain, (entries, _)) in &mut self.entries {
-            let mut tree = Tree::new(self.space, shared_chain);
-            entries.retain(|entry| !tree.insert(entry));
-            tree.lay_out(self.names);
-            chains.extend(tree.chains(self.names));
+            entries.retain(|entry| !dispatch.insert(self.space, shared_chain, entry));
         }
-        for (chain, rules) in chains {
+        dispatch.lay_out(self.names);
+        for (chain, rules) in dispatch.chains(self.names) {
             let (entries, _) = self.entries.entry(chain).or_default();
             entries.extend(rules);
         }

@@ -1,31 +1,27 @@
-//! Splits a long shared chain by destination address, so that a connection passes dozens of rules and not thousands.
+//! Splits a long shared chain by destination, so that a connection passes dozens of rules and not thousands.
 //!
 //! A chain with too many entries becomes up to 16 jumps, each to a chain for one range of addresses. That chain is split
-//! in turn if it is too long. Entries without an address, such as those of NodePorts, stay where they are.
+//! in turn if it is too long. NodePorts have no address, so the entries of each protocol are split by port.
 //!
 //! Invariant: the layout depends only on the entries, so incremental updates and a full diff agree.
 
-use crate::Family;
-use crate::iptables::rule::{NetMatch, Rule};
+use crate::iptables::destination_range::{DestinationRange, Field};
+use crate::iptables::rule::Rule;
 use crate::iptables::{ChainNames, FamilyTable, Op};
-use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::ops::Bound::{Excluded, Included};
 use std::sync::Arc;
 
-/// A shared chain with up to this many entries keeps kube-proxy's layout.
+/// A shared chain with up to this many entries for one field keeps kube-proxy's layout.
 const MAX_FLAT_ENTRIES: usize = 128;
 /// The chain of a range is split if it has more entries.
 const MAX_RANGE_ENTRIES: usize = 48;
-/// The number of address bits by which a chain is split.
-const SPLIT_BITS: u8 = 4;
 /// The most ranges within each other. iptables-nft allows 16 nested jumps, and a Service's own chains need up to six.
 const MAX_DEPTH: usize = 7;
 
 /// The layout of all shared chains.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Dispatch(BTreeMap<(FamilyTable, String), Tree>);
+pub(super) struct Dispatch(BTreeMap<(FamilyTable, String, Field), Tree>);
 
 impl Dispatch {
     /// Turns the operations of an incremental update of kube-proxy's layout into those of this one.
@@ -33,9 +29,9 @@ impl Dispatch {
         let mut ops = Vec::new();
         for op in flat_ops {
             let is_taken = match &op {
-                Op::Insert { space, chain, rule } => self.tree(*space, chain).insert(rule),
+                Op::Insert { space, chain, rule } => self.insert(*space, chain, rule),
                 Op::Delete { space, chain, line } => {
-                    line.rule.as_ref().is_some_and(|rule| self.tree(*space, chain).remove(rule))
+                    line.rule.as_ref().is_some_and(|rule| self.remove(*space, chain, rule))
                 }
                 Op::Set { .. } | Op::Drop { .. } | Op::Forget(_) => false,
             };
@@ -54,27 +50,53 @@ impl Dispatch {
         ops
     }
 
-    /// Returns the layout of one shared chain.
-    pub(super) fn tree(&mut self, space: FamilyTable, chain: &str) -> &mut Tree {
-        self.0.entry((space, chain.to_owned())).or_insert_with(|| Tree::new(space, chain))
+    /// Adds an entry of `shared_chain`. Returns `false`, and does nothing, if it matches neither an address nor a port.
+    pub(super) fn insert(&mut self, space: FamilyTable, shared_chain: &str, entry: &Rule) -> bool {
+        let Some((field, value)) = Field::of_entry(entry) else { return false };
+        self.tree(space, shared_chain, field).insert(value, entry);
+        true
     }
 
-    /// Calls [`Tree::lay_out`] for every shared chain.
+    /// Removes an entry, and returns like [`Self::insert`].
+    fn remove(&mut self, space: FamilyTable, shared_chain: &str, entry: &Rule) -> bool {
+        let Some((field, value)) = Field::of_entry(entry) else { return false };
+        self.tree(space, shared_chain, field).remove(value, entry);
+        true
+    }
+
+    /// Updates the chains that the changed entries affect, and returns the operations that do so in the kernel.
     pub(super) fn lay_out(&mut self, names: &ChainNames) -> Vec<Op> {
         self.0.values_mut().flat_map(|tree| tree.lay_out(names)).collect()
     }
+
+    /// Returns the name and the rules of each chain, as of the last [`Self::lay_out`]. A shared chain appears once for
+    /// each field, with the rules of that field.
+    pub(super) fn chains(&self, names: &ChainNames) -> Vec<(String, Vec<Rule>)> {
+        let mut chains = Vec::new();
+        for tree in self.0.values() {
+            chains.extend(tree.chains.iter().map(|(range, chain)| (tree.name(*range, names), chain.cloned_rules())));
+        }
+        chains
+    }
+
+    fn tree(&mut self, space: FamilyTable, shared_chain: &str, field: Field) -> &mut Tree {
+        let key = (space, shared_chain.to_owned(), field);
+        self.0.entry(key).or_insert_with(|| Tree::new(space, shared_chain, field))
+    }
 }
 
-/// The entries of one shared chain that have an address, and the chains that hold them.
+/// The entries of one shared chain that match the same field, and the chains that hold them.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) struct Tree {
+struct Tree {
     space: FamilyTable,
     shared_chain: String,
-    entries: BTreeMap<IpAddr, BTreeSet<Arc<Rule>>>,
-    /// The addresses whose entries have changed since `chains` was updated.
-    changed: BTreeSet<IpAddr>,
-    /// The chain of each range. That of all addresses is the shared chain itself.
-    chains: BTreeMap<IpNet, Chain>,
+    /// The range of all values. Its chain is the shared chain itself.
+    root: DestinationRange,
+    /// The entries by the address or port that they match.
+    entries: BTreeMap<u128, BTreeSet<Arc<Rule>>>,
+    /// The values whose entries have changed since `chains` was updated.
+    changed: BTreeSet<u128>,
+    chains: BTreeMap<DestinationRange, Chain>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -82,56 +104,46 @@ struct Chain {
     depth: usize,
     rules: BTreeSet<Arc<Rule>>,
     /// The ranges that `rules` jump to.
-    ranges: Vec<IpNet>,
+    ranges: Vec<DestinationRange>,
 }
 
 impl Tree {
-    pub(super) fn new(space: FamilyTable, shared_chain: &str) -> Self {
+    fn new(space: FamilyTable, shared_chain: &str, field: Field) -> Self {
+        let root = DestinationRange::all(field);
         Self {
             space,
             shared_chain: shared_chain.to_owned(),
+            root,
             entries: BTreeMap::new(),
             changed: BTreeSet::new(),
-            chains: BTreeMap::from([(all_addresses(space.family), Chain::default())]),
+            chains: BTreeMap::from([(root, Chain::default())]),
         }
     }
 
-    /// Adds an entry. Returns `false`, and does nothing, if it has no address.
-    pub(super) fn insert(&mut self, entry: &Rule) -> bool {
-        let Some(address) = address_of(entry) else { return false };
-        self.entries.entry(address).or_default().insert(Arc::new(entry.clone()));
-        self.changed.insert(address);
-        true
+    fn insert(&mut self, value: u128, entry: &Rule) {
+        self.entries.entry(value).or_default().insert(Arc::new(entry.clone()));
+        self.changed.insert(value);
     }
 
-    /// Removes an entry. Returns `false`, and does nothing, if it has no address.
-    fn remove(&mut self, entry: &Rule) -> bool {
-        let Some(address) = address_of(entry) else { return false };
-        let entries = self.entries.entry(address).or_default();
+    fn remove(&mut self, value: u128, entry: &Rule) {
+        let entries = self.entries.entry(value).or_default();
         entries.remove(entry);
         if entries.is_empty() {
-            self.entries.remove(&address);
+            self.entries.remove(&value);
         }
-        self.changed.insert(address);
-        true
+        self.changed.insert(value);
     }
 
-    /// Returns the name and the rules of each chain, as of the last [`Self::lay_out`].
-    pub(super) fn chains(&self, names: &ChainNames) -> impl Iterator<Item = (String, Vec<Rule>)> {
-        self.chains.iter().map(|(range, chain)| (self.name(*range, names), chain.cloned_rules()))
-    }
-
-    /// Updates the chains that the changed entries affect, and returns the operations that do so in the kernel.
-    pub(super) fn lay_out(&mut self, names: &ChainNames) -> Vec<Op> {
+    fn lay_out(&mut self, names: &ChainNames) -> Vec<Op> {
         let changed = std::mem::take(&mut self.changed);
         let mut ops = Vec::new();
         let mut in_use = BTreeSet::new();
         let mut formerly_used = Vec::new();
-        let mut pending = vec![(all_addresses(self.space.family), 0)];
+        let mut pending = vec![(self.root, 0)];
         while let Some((range, depth)) = pending.pop() {
             in_use.insert(range);
             let old = self.chains.get(&range);
-            let has_changed = changed.range(range.network()..=range.broadcast()).next().is_some();
+            let has_changed = changed.range(range.values()).next().is_some();
             if !has_changed && old.is_some_and(|old| old.depth == depth) {
                 continue;
             }
@@ -153,10 +165,10 @@ impl Tree {
         ops
     }
 
-    fn plan_chain(&self, range: IpNet, depth: usize, names: &ChainNames) -> Chain {
+    fn plan_chain(&self, range: DestinationRange, depth: usize, names: &ChainNames) -> Chain {
         let mut chain = Chain { depth, ..Chain::default() };
         let limit = if depth == 0 { MAX_FLAT_ENTRIES } else { MAX_RANGE_ENTRIES };
-        let can_split = depth < MAX_DEPTH && range.prefix_len() < range.max_prefix_len();
+        let can_split = depth < MAX_DEPTH && range.can_split();
         if !can_split || self.entries_in(range).nth(limit).is_none() {
             chain.rules.extend(self.entries_in(range).cloned());
             return chain;
@@ -167,36 +179,35 @@ impl Tree {
                 chain.rules.extend(self.entries_in(part).cloned());
                 continue;
             }
-            let destination = Some(NetMatch { negated: false, net: part });
-            let jump = Rule { destination, ..Rule::commented("Services in this range") }.jump(&self.name(part, names));
-            chain.rules.insert(Arc::new(jump));
+            chain.rules.insert(Arc::new(part.rule().jump(&self.name(part, names))));
             chain.ranges.push(part);
         }
         chain
     }
 
-    /// Returns the parts of `range` that have entries, each narrowed to the addresses in it.
-    fn split(&self, range: IpNet) -> Vec<IpNet> {
+    /// Returns the parts of `range` that have entries, each narrowed to the values in it.
+    fn split(&self, range: DestinationRange) -> Vec<DestinationRange> {
         let mut parts = Vec::new();
-        let mut start = Included(range.network());
-        while let Some((&first, _)) = self.entries.range((start, Included(range.broadcast()))).next() {
-            let mut part = narrower(range, first);
-            start = Excluded(part.broadcast());
-            let last = self.entries.range(..=part.broadcast()).next_back().map_or(first, |(last, _)| *last);
-            while part.prefix_len() < part.max_prefix_len() && narrower(part, first).contains(&last) {
-                part = narrower(part, first);
+        let (lowest, highest) = range.values().into_inner();
+        let mut start = Included(lowest);
+        while let Some((&first, _)) = self.entries.range((start, Included(highest))).next() {
+            let mut part = range.part_with(first);
+            start = Excluded(*part.values().end());
+            let last = self.entries.range(part.values()).next_back().map_or(first, |(last, _)| *last);
+            while part.can_split() && part.part_with(first).values().contains(&last) {
+                part = part.part_with(first);
             }
             parts.push(part);
         }
         parts
     }
 
-    fn entries_in(&self, range: IpNet) -> impl Iterator<Item = &Arc<Rule>> {
-        self.entries.range(range.network()..=range.broadcast()).flat_map(|(_, entries)| entries)
+    fn entries_in(&self, range: DestinationRange) -> impl Iterator<Item = &Arc<Rule>> {
+        self.entries.range(range.values()).flat_map(|(_, entries)| entries)
     }
 
-    fn name(&self, range: IpNet, names: &ChainNames) -> String {
-        if range.prefix_len() == 0 { self.shared_chain.clone() } else { names.range(&self.shared_chain, range) }
+    fn name(&self, range: DestinationRange, names: &ChainNames) -> String {
+        if range == self.root { self.shared_chain.clone() } else { names.range(&self.shared_chain, &range.to_string()) }
     }
 }
 
@@ -218,21 +229,4 @@ impl Chain {
             ops.push(Op::Delete { space, chain: name.to_owned(), line: Rule::clone(rule).into() });
         }
     }
-}
-
-/// An entry matches either a single address or none.
-fn address_of(entry: &Rule) -> Option<IpAddr> {
-    entry.destination.map(|destination| destination.net.addr())
-}
-
-fn all_addresses(family: Family) -> IpNet {
-    match family {
-        Family::V4 => Ipv4Net::default().into(),
-        Family::V6 => Ipv6Net::default().into(),
-    }
-}
-
-/// Returns the part of `range` that contains `address`. The range must have more than one address.
-fn narrower(range: IpNet, address: IpAddr) -> IpNet {
-    IpNet::new_assert(address, range.prefix_len() + SPLIT_BITS).trunc()
 }

@@ -2,9 +2,10 @@
 //!
 //! A Service's rules consist of its own chains in the `nat` table and of entries in chains that all Services share.
 //! Entries of different Services never match the same packet, so their order is irrelevant and a single Service can be
-//! updated cheaply. A shared chain with many entries is split by address (`dispatch`).
+//! updated cheaply. A shared chain with many entries is split by address or port (`dispatch`).
 
 pub mod bindings;
+mod destination_range;
 pub mod diff;
 mod dispatch;
 pub mod observed;
@@ -108,7 +109,7 @@ impl Plane for IptablesPlane {
         for family in Family::ALL {
             for (shared_chain, entry) in desired.services.values().flat_map(|rules| &rules.family(family).entries) {
                 let space = FamilyTable::new(family, shared_chain.table());
-                dispatch.tree(space, &shared_chain.chain(names)).insert(entry);
+                dispatch.insert(space, &shared_chain.chain(names), entry);
             }
         }
         dispatch.lay_out(names);

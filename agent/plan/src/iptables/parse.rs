@@ -3,7 +3,7 @@
 
 use crate::host::{ADMITTED_FLOW_MARK, OWN_FLOW_MARK};
 use crate::iptables::observed::{Observed, ObservedRule};
-use crate::iptables::rule::{ConntrackStates, NetMatch, Recent, Rule, Target, parse_probability};
+use crate::iptables::rule::{ConntrackStates, NetMatch, Recent, Rule, Target, parse_port_range, parse_probability};
 use crate::iptables::{ChainNames, FamilyTable};
 use crate::service::Protocol;
 use ipnet::IpNet;
@@ -40,6 +40,7 @@ pub fn parse_rule(text: &str) -> Option<Rule> {
     let mut tokens = tokens.iter().map(String::as_str);
     let mut rule = Rule::default();
     let mut negated = false;
+    let mut port_range = None;
     while let Some(token) = tokens.next() {
         if token == "!" {
             negated = true;
@@ -57,12 +58,17 @@ pub fn parse_rule(text: &str) -> Option<Rule> {
                 }
                 name => check_module(name)?,
             },
+            "--dport" => match tokens.next()? {
+                range if range.contains(':') => port_range = Some(parse_port_range(range)?),
+                port => rule.destination_port = Some(port.parse().ok()?),
+            },
             _ => parse_match(&mut rule, token, negated, &mut tokens)?,
         }
         negated = false;
     }
     let lacks_list_name = matches!(&rule.recent, Some(Recent::Set(name) | Recent::Check(name, _)) if name.is_empty());
-    (!negated && !lacks_list_name).then_some(rule)
+    let has_stated_range = port_range == rule.port_range();
+    (!negated && !lacks_list_name && has_stated_range).then_some(rule)
 }
 
 fn parse_match<'a>(
@@ -78,7 +84,6 @@ fn parse_match<'a>(
         "-o" => rule.same_interface = (rule.in_interface.as_deref()? == tokens.next()?).then_some(true)?,
         "-p" => rule.protocol = Some(parse_protocol(tokens.next()?)?),
         "--comment" => rule.comment = Some(tokens.next()?.to_owned()),
-        "--dport" => rule.destination_port = Some(tokens.next()?.parse().ok()?),
         "--src-type" => rule.source_local = parse_local(tokens.next()?)?,
         "--dst-type" => rule.destination_local = parse_local(tokens.next()?)?,
         "--ctstate" => rule.states = Some(parse_states(tokens.next()?)?),
@@ -271,6 +276,9 @@ COMMIT
             "-p tcp -m tcp --sport 5 -j ACCEPT",
             "-j DNAT --to-destination 10.0.0.1:80-90",
             "-j REJECT --reject-with icmp-host-prohibited",
+            "-p tcp -m tcp --dport 30000:30255 -j ACCEPT",
+            "-p tcp -m comment --comment \"NodePorts in 30000:30255\" -m tcp -j ACCEPT",
+            "-p tcp -m comment --comment \"NodePorts in 30000:30255\" -m tcp --dport 30000:30015 -j ACCEPT",
             "! -p tcp -j DROP",
             "-m comment --comment \"open",
             "-j LOG --log-prefix x",

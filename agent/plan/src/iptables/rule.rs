@@ -9,6 +9,7 @@ use crate::service::Protocol;
 use ipnet::IpNet;
 use std::fmt;
 use std::net::SocketAddr;
+use std::ops::RangeInclusive;
 
 #[cfg(not(without_compat))]
 #[doc(hidden)]
@@ -18,6 +19,8 @@ pub use crate::compat::iptables::rule::*;
 pub const MASQUERADE_MARK: u32 = 0x4000;
 /// The maximum length of a rule comment in the kernel.
 const MAX_COMMENT_BYTES: usize = 255;
+/// Starts the comment of a rule for a range of ports. Other comments start with fixed words or a Service's name.
+const PORT_RANGE_LABEL: &str = "NodePorts in ";
 
 /// A match on the source or destination address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -170,6 +173,20 @@ impl Rule {
         Self { comment: sanitize_comment(text), ..Self::default() }
     }
 
+    /// Creates a rule that matches a range of destination ports.
+    ///
+    /// The range is kept in the comment, because a new field would break the programs that construct rules.
+    pub(super) fn for_port_range(protocol: Protocol, ports: RangeInclusive<u16>) -> Self {
+        let comment = format!("{PORT_RANGE_LABEL}{}", render_port_range(&ports));
+        Self { protocol: Some(protocol), ..Self::commented(&comment) }
+    }
+
+    /// Returns the ports of a rule from [`Self::for_port_range`].
+    pub(super) fn port_range(&self) -> Option<RangeInclusive<u16>> {
+        self.protocol?;
+        parse_port_range(self.comment.as_deref()?.strip_prefix(PORT_RANGE_LABEL)?)
+    }
+
     /// Sets the rule's target.
     #[must_use]
     pub fn with_target(mut self, target: Target) -> Self {
@@ -237,10 +254,21 @@ impl fmt::Display for Rule {
         if let Some(protocol) = self.protocol {
             parts.push(format!("-m {}", protocol.name()));
             parts.extend(self.destination_port.map(|port| format!("--dport {port}")));
+            parts.extend(self.port_range().map(|ports| format!("--dport {}", render_port_range(&ports))));
         }
         parts.extend(render_target(self));
         f.write_str(&parts.join(" "))
     }
+}
+
+fn render_port_range(ports: &RangeInclusive<u16>) -> String {
+    format!("{}:{}", ports.start(), ports.end())
+}
+
+/// Parses `FIRST:LAST`.
+pub(super) fn parse_port_range(text: &str) -> Option<RangeInclusive<u16>> {
+    let (first, last) = text.split_once(':')?;
+    Some(first.parse().ok()?..=last.parse().ok()?)
 }
 
 /// The match for connections to a Service.

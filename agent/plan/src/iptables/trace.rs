@@ -287,6 +287,7 @@ impl Tracer<'_> {
     fn matches(&self, family_table: FamilyTable, rule: &Rule, state: &PacketState) -> bool {
         let net = |net: &Option<NetMatch>, ip: IpAddr| net.is_none_or(|net| net.net.contains(&ip) != net.negated);
         let port = rule.destination_port.is_none_or(|port| port == state.destination.port());
+        let port_range = rule.port_range().is_none_or(|ports| ports.contains(&state.destination.port()));
         let mark = rule.mark.is_none_or(|(value, mask, negated)| (state.mark & mask == value) != negated);
         let remembered = match (&rule.recent, &rule.target) {
             (Some(Recent::Check(..)), Target::Jump(chain)) => {
@@ -299,6 +300,7 @@ impl Tracer<'_> {
             && net(&rule.destination, state.destination.ip())
             && rule.protocol.is_none_or(|protocol| protocol == self.packet.protocol)
             && port
+            && port_range
             && mark
             && remembered
             && rule

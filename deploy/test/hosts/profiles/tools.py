@@ -103,7 +103,7 @@ def affinity(case):
         churning.result()
 
 
-@profile("many-services", "KUBE-SERVICES is split by address, traced and repaired", excluded=IPTABLES_ONLY)
+@profile("many-services", "shared chains are split by destination, traced and repaired", excluded=IPTABLES_ONLY)
 def many_services(case):
     def range_chains():
         return [word for word in case.n1.run("iptables", "-t", "nat", "-S").stdout.split() if "-RANGE" in word]
@@ -114,10 +114,12 @@ def many_services(case):
     case.expect_working("a few Services", paths)
     case.expect("they have kube-proxy's layout", range_chains())
 
-    spec = {"type": "ClusterIP", "selector": {"app": "remote"}}
-    case.cluster.apply([service_manifest(f"more-{number}", [4], **spec) for number in range(100)])
+    selector = {"app": "remote"}
+    case.cluster.apply([service_manifest(f"more-{number}", [4], selector=selector) for number in range(140)])
     case.cluster.program_a_change()
-    case.expect("many are split", [] if range_chains() else ["there is no chain for a range"])
+    for chain in ("KUBE-SERVICES", "KUBE-NODEPORTS"):
+        rules = case.n1.run("iptables", "-t", "nat", "-S", chain).stdout
+        case.expect(f"{chain} is split", [] if "-RANGE" in rules else ["it jumps to no chain for a range"])
     case.expect_working("many Services", paths)
     traced = case.cluster.cli("trace", "n1", "default/remote:80").stdout
     case.expect("trace finds the endpoint", [] if case.n2.ip[4] in traced else [traced])
