@@ -183,9 +183,22 @@ pub struct ServerTracker {
     members: BTreeMap<u64, (SocketAddr, u32)>,
     /// The last non-empty set of addresses.
     last_addresses: BTreeSet<SocketAddr>,
+    /// The number of incomplete polls in a row during which the leader lacked CPU time.
+    starved_polls: u32,
 }
 
 impl ServerTracker {
+    /// Returns whether a poll should be ignored, because the leader lacked CPU time and may have missed a response.
+    /// Removing a healthy server would reset its connections, and make every node walk its conntrack table.
+    fn excuses_poll(&mut self, responses: &BTreeMap<u64, Option<MemberStatus>>, is_starved: bool) -> bool {
+        if !is_starved || responses.values().all(Option::is_some) {
+            self.starved_polls = 0;
+            return false;
+        }
+        self.starved_polls = self.starved_polls.saturating_add(1);
+        self.starved_polls <= MAX_STARVED_POLLS
+    }
+
     /// Records one poll and returns the addresses that should be endpoints.
     ///
     /// `responses` maps member IDs to their status, or to `None` if they did not respond. A response from another term
@@ -227,7 +240,6 @@ pub async fn run(
     let mut tick = beat::Ticker::new(POLL_INTERVAL);
     let mut tracker = ServerTracker::default();
     let mut polls = 0_u32;
-    let mut starved_polls = 0;
     loop {
         tokio::select! {
             () = cancel.cancelled() => return,
@@ -244,14 +256,10 @@ pub async fn run(
             async move { (id, consensus.fetch_member_status(id).await) }
         });
         let (responses, is_starved) = starvation::watch(futures::future::join_all(requests)).await;
-        if !is_starved || responses.iter().all(|(_, response)| response.is_some()) {
-            starved_polls = 0;
-        } else if starved_polls < MAX_STARVED_POLLS {
-            // Removing a healthy server would reset its connections, and make every node walk its conntrack table.
-            starved_polls += 1;
+        let responses = responses.into_iter().chain([(status.id, Some(own_status()))]).collect();
+        if tracker.excuses_poll(&responses, is_starved) {
             continue;
         }
-        let responses = responses.into_iter().chain([(status.id, Some(own_status()))]).collect();
         let servers = tracker.record_poll(status.term, &responses);
         polls = polls.saturating_add(1);
         // A new leader does not know the members that have not responded yet, and gives them as many polls as others.
@@ -385,6 +393,19 @@ mod tests {
             servers(&[a]),
             "a member that stops serving is removed immediately"
         );
+    }
+
+    #[test]
+    fn starved_leader_ignores_a_limited_number_of_incomplete_polls() {
+        let complete = BTreeMap::from([(1, Some(MemberStatus::default()))]);
+        let incomplete = BTreeMap::from([(1, Some(MemberStatus::default())), (2, None)]);
+        let mut tracker = ServerTracker::default();
+        assert!(!tracker.excuses_poll(&incomplete, false), "the leader had the CPU");
+        for _ in 0..2 {
+            let excused = (0..20).filter(|_| tracker.excuses_poll(&incomplete, true)).count();
+            assert_eq!(excused, 8, "a dead server is removed even by a leader that stays starved");
+            assert!(!tracker.excuses_poll(&complete, true));
+        }
     }
 
     #[test]
