@@ -35,7 +35,12 @@ pub(crate) fn record_wakeup(deadline: Instant) {
 
 /// Returns an interval or a timeout, which is longer than `usual` while the host is overloaded.
 pub(crate) fn stretch(usual: Duration) -> Duration {
-    if LATENESS.locked().is_overloaded(Instant::now()) { usual * OVERLOAD_FACTOR } else { usual }
+    usual * factor()
+}
+
+/// Returns how many times longer than usual intervals and timeouts currently are.
+pub(crate) fn factor() -> u32 {
+    if LATENESS.locked().is_overloaded(Instant::now()) { OVERLOAD_FACTOR } else { 1 }
 }
 
 /// How late the agent's timers have been. Pure.

@@ -20,7 +20,6 @@ mod updates;
 
 use self::local_diagnosis::LocalDiagnostics;
 use crate::diagnostics::queries::DataplaneQueries;
-use crate::failover_timers::agent_stream::OVERLOADED_MAX_BACKOFF;
 use crate::host_monitor::SilentHosts;
 use crate::outlier::Ejections;
 use crate::path::Paths;
@@ -42,7 +41,7 @@ use fairlead_proto::v1::{FailoverSupport, Hello, HostReport, Welcome};
 use fairlead_proto::view::FoldError;
 use futures::future::BoxFuture;
 use rand::Rng as _;
-use rotation::{Outcome, Rotation, STABLE_AFTER};
+use rotation::{Outcome, Pace, Rotation, STABLE_AFTER};
 use server_watch::{Interruption, ServerWatch};
 use std::error::Error;
 use std::net::IpAddr;
@@ -304,9 +303,9 @@ impl SyncClient {
         })
     }
 
-    /// An owner of addresses loses them if it stays silent, so it makes no allowance for overload.
-    fn must_reconnect_soon(&self) -> bool {
-        *self.failover.link.owns_addresses().borrow()
+    fn pace(&self) -> Pace {
+        let owns_addresses = *self.failover.link.owns_addresses().borrow();
+        Pace { owns_addresses, overload_factor: crate::overload::factor() }
     }
 
     /// Opens one stream after another. Returns only if there are no servers.
@@ -376,10 +375,7 @@ impl SyncClient {
                 Err(StreamEnd::Goodbye(_)) => Outcome::Rejected,
                 Err(_) => Outcome::Failed,
             };
-            let mut delay = rotation.on_end(outcome, lasted, Instant::now());
-            if !self.must_reconnect_soon() {
-                delay = crate::overload::stretch(delay).min(OVERLOADED_MAX_BACKOFF);
-            }
+            let delay = self.pace().delay(rotation.on_end(outcome, lasted, Instant::now()));
             if end.as_ref().is_err_and(needs_new_certificate) {
                 self.certificate.on_rejected();
             } else if rotation.take_rejoin() {

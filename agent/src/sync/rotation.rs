@@ -1,6 +1,6 @@
-//! Decides which server to try next, and after what delay.
+//! Decides which server to try next, after what delay, and how long to wait for it.
 
-use crate::failover_timers::agent_stream::{MAX_BACKOFF, MIN_BACKOFF};
+use crate::failover_timers::agent_stream::{CONNECT_TIMEOUT, MAX_BACKOFF, MIN_BACKOFF, OVERLOADED_MAX_BACKOFF};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -15,7 +15,7 @@ const FAILOVER_PERIOD: Duration = Duration::from_secs(4);
 const AVOID_PERIOD: Duration = Duration::from_secs(10);
 
 /// Time limit for the response to a Hello. The server may have to find its leader first.
-pub(super) const MIN_HELLO_TIMEOUT: Duration = Duration::from_secs(5);
+const MIN_HELLO_TIMEOUT: Duration = Duration::from_secs(5);
 /// The limit doubles up to this while servers exceed it. Overloaded servers would otherwise do nothing but register
 /// agents that have just given up.
 const MAX_HELLO_TIMEOUT: Duration = Duration::from_secs(20);
@@ -33,6 +33,31 @@ pub(super) enum Outcome {
     Rejected,
     /// The agent ended it, because the server's host fell silent or the network came back.
     Interrupted,
+}
+
+/// How much allowance an agent makes for overload when it connects.
+#[derive(Clone, Copy)]
+pub(super) struct Pace {
+    /// An owner of addresses loses them if it stays silent, so it makes none.
+    pub owns_addresses: bool,
+    /// How many times longer than usual this host takes.
+    pub overload_factor: u32,
+}
+
+impl Pace {
+    pub(super) fn connect_timeout(self) -> Duration {
+        if self.owns_addresses { CONNECT_TIMEOUT } else { CONNECT_TIMEOUT * self.overload_factor }
+    }
+
+    /// Adjusts the result of [`Rotation::hello_timeout`].
+    pub(super) fn hello_timeout(self, grown: Duration) -> Duration {
+        if self.owns_addresses { MIN_HELLO_TIMEOUT } else { grown }
+    }
+
+    /// Adjusts the result of [`Rotation::on_end`].
+    pub(super) fn delay(self, usual: Duration) -> Duration {
+        if self.owns_addresses { usual } else { (usual * self.overload_factor).min(OVERLOADED_MAX_BACKOFF) }
+    }
 }
 
 /// The position in the list of servers, and the backoff.
@@ -129,6 +154,18 @@ impl Rotation {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_owner_of_addresses_keeps_its_pace_under_overload() {
+        let seconds = |owns_addresses, overload_factor| {
+            let pace = Pace { owns_addresses, overload_factor };
+            let times = [pace.delay(MAX_BACKOFF), pace.connect_timeout(), pace.hello_timeout(MAX_HELLO_TIMEOUT)];
+            times.map(|time| time.as_secs())
+        };
+        assert_eq!(seconds(false, 1), [3, 3, 20]);
+        assert_eq!(seconds(false, 4), [6, 12, 20]);
+        assert_eq!(seconds(true, 4), [3, 3, 5]);
+    }
 
     #[test]
     fn backoff_grows_until_a_stream_is_stable() {

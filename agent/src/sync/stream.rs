@@ -1,11 +1,10 @@
 //! Opens one sync stream, and exchanges its messages until it ends.
 
 use super::queries::Queries;
-use super::rotation::MIN_HELLO_TIMEOUT;
 use super::sender::StreamSender;
 use super::server_watch::{Interruption, ServerWatch, next_value};
 use super::{MAX_PARTS, StreamEnd, SyncClient, new_run_id};
-use crate::failover_timers::agent_stream::{CONNECT_TIMEOUT, OWNER_HEARTBEAT_INTERVAL};
+use crate::failover_timers::agent_stream::OWNER_HEARTBEAT_INTERVAL;
 use crate::host::conditions::is_examined;
 use crate::policy::PolicyHandle;
 use crate::server_link::LinkStream;
@@ -78,14 +77,11 @@ impl SyncClient {
         next_server: BoxFuture<'static, String>,
     ) -> Result<Interruption, StreamEnd> {
         self.watch_server(server, watch);
-        let (connect_timeout, hello_timeout) = if self.must_reconnect_soon() {
-            (CONNECT_TIMEOUT, MIN_HELLO_TIMEOUT)
-        } else {
-            (crate::overload::stretch(CONNECT_TIMEOUT), hello_timeout)
-        };
+        let pace = self.pace();
+        let hello_timeout = pace.hello_timeout(hello_timeout);
         let transport = self.certificate.transport(server).await?;
         let channel = tokio::select! {
-            channel = connect(server, &transport, &self.greeting.hello, connect_timeout) => channel?,
+            channel = connect(server, &transport, &self.greeting.hello, pace.connect_timeout()) => channel?,
             interruption = watch.interruption() => return Ok(interruption),
         };
 
