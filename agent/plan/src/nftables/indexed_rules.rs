@@ -1,13 +1,13 @@
 //! The rules of a large Service, in a form that is compiled and compared in O(log n) per changed endpoint.
 //!
-//! Two versions are reduced to *excerpts*: [`Rules`] with only the endpoints that differ. The code that compares the
-//! rules of small Services then compares the excerpts.
+//! Two versions are reduced to their [`Excerpt`]s without a visit to the endpoints that are the same.
 //!
 //! Invariant: [`IndexedRules::to_rules`] equals the result of [`Rules::compile`], except for the order of the slots.
 
 use crate::eligibility::Tier;
+use crate::nftables::excerpt::Excerpt;
 use crate::nftables::pool::Pool;
-use crate::nftables::rules::{PartialPool, PartialPools, PoolIdAllocator, Port, Rules, is_maglev, keeps_pools};
+use crate::nftables::rules::{PartialPool, PoolIdAllocator, Port, Rules, is_maglev, keeps_pools};
 use crate::nftables::slot_table::SlotTable;
 use crate::service::{Backend, PortPlan, is_large, plan_frontends, policy_tiers, weight_divisor};
 use crate::service_index::{Backends, ServiceIndex};
@@ -43,13 +43,6 @@ struct Policy {
     divisor: u32,
     pool_id: Option<u32>,
     table: SlotTable,
-}
-
-/// The part of one version of a Service's rules that a change affects. Its pools list endpoints, not slots.
-#[derive(Default)]
-pub(super) struct Excerpt {
-    pub rules: Rules,
-    pub pools: PartialPools,
 }
 
 impl IndexedRules {

@@ -12,6 +12,7 @@
 
 pub mod class;
 pub mod diff;
+mod excerpt;
 mod indexed_rules;
 mod jhash;
 pub mod op;

@@ -1,7 +1,8 @@
 //! The form in which a node keeps each Service's rules between changes.
 
 use crate::NodeFacts;
-use crate::nftables::indexed_rules::{Excerpt, IndexedRules};
+use crate::nftables::excerpt::Excerpt;
+use crate::nftables::indexed_rules::IndexedRules;
 use crate::nftables::rules::{PoolIdAllocator, Rules};
 use fairlead_proto::view::ServiceView;
 use std::fmt;
@@ -63,7 +64,10 @@ impl PackedRules {
         {
             return excerpts.map(Some);
         }
-        [old, new].map(|packed| packed.map(|packed| Excerpt { rules: packed.unpack(), ..Excerpt::default() }))
+        match [old, new].map(|packed| packed.map(Self::unpack)) {
+            [Some(old), Some(new)] => Excerpt::pair(old, new).map(Some),
+            versions => versions.map(|rules| rules.map(Excerpt::whole)),
+        }
     }
 }
 
