@@ -216,7 +216,7 @@ pub(crate) mod leader {
     pub const SUSPICION_LIFETIME: Duration = Duration::from_secs(5);
     /// How long the expiry of a dead host may wait for the checks of other hosts, so that the nodes get one change
     /// for all of them. Hosts that die together are suspected within this time of each other.
-    pub const BATCH_DELAY: Duration = Duration::from_millis(300);
+    pub const BATCH_DELAY: Duration = Duration::from_millis(400);
     /// How long a verdict may be acted on. The other checks that the guard waits for end within this time.
     pub const FINDING_LIFETIME: Duration = Duration::from_millis(1_500);
 }
@@ -280,6 +280,8 @@ const _: () = {
     // A verdict is still valid when the other checks that the mass failure guard waits for have ended.
     assert!(ms(leader::FINDING_LIFETIME) > ms(leader::MIN_WINDOW) + ms(leader::DEADLINE_MARGIN));
     assert!(ms(leader::FINDING_LIFETIME) > ms(leader::BATCH_DELAY) + ms(leader::PAUSE_THRESHOLD));
+    // The rest of a rack is suspected one timeout after its first host, and an agent's tick may be an interval late.
+    assert!(ms(leader::BATCH_DELAY) > 2 * ms(host_monitor::INTERVAL) + ms(host_monitor::PATIENCE));
     // An owner that only has to reconnect once keeps its addresses.
     let reconnection = ms(agent_stream::MAX_BACKOFF) + ms(agent_stream::CONNECT_TIMEOUT);
     assert!(ms(leader::OWNER_SILENCE) > ms(agent_stream::OWNER_HEARTBEAT_INTERVAL) + reconnection);

@@ -150,6 +150,11 @@ impl Host {
         self.is_responding() && self.waited(now) < self.rtt
     }
 
+    /// Returns whether it counts as responding, but has left two probes in a row unanswered.
+    pub(super) fn is_fading(&self, now: Duration) -> bool {
+        self.is_responding() && self.waited(now) >= self.rtt + OVERDUE_INTERVAL
+    }
+
     /// Returns whether it used to respond and no longer does.
     pub(super) fn is_silent(&self) -> bool {
         matches!(self.state, State::Silent { .. })

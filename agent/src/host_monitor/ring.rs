@@ -257,10 +257,12 @@ impl Ring {
 struct WatchedRange {
     /// The number of hosts that are known to be up.
     up: usize,
-    /// The number of hosts whose first reply may still come.
+    /// The number of hosts whose first or overdue reply may still come.
     awaited: usize,
     /// The number of failed hosts since the last one that is up.
     failed: usize,
+    /// The number of fading hosts since then.
+    fading: usize,
     /// Whether this node hears nobody at all.
     doubts_own_link: bool,
 }
@@ -280,14 +282,20 @@ impl WatchedRange {
             return false;
         }
         // Finding the end of a long run of dead hosts two at a time would take a timeout for each pair.
-        let lookahead = if self.failed >= WATCHED { LOOKAHEAD * self.failed } else { 0 };
+        // Next to a failed host, a fading one has probably died too, and was only pinged later.
+        let run = if self.failed > 0 { self.failed + self.fading } else { 0 };
+        let lookahead = if run >= WATCHED { LOOKAHEAD * run } else { 0 };
         self.up + self.awaited < WATCHED + lookahead
     }
 
     fn add(&mut self, host: &Host, now: Duration) {
-        if host.is_up() {
+        if host.is_fading(now) {
+            self.awaited += 1;
+            self.fading += 1;
+        } else if host.is_up() {
             self.up += 1;
             self.failed = 0;
+            self.fading = 0;
         } else if host.is_awaited(now) {
             self.awaited += 1;
         } else {
@@ -394,6 +402,20 @@ mod tests {
         assert_eq!(network.run(SECOND * 2, |_, _| LAN).recovered, ["n001"]);
         assert!(network.ring.silent_addresses().is_empty());
         assert_eq!(network.run(SECOND, |_, _| LAN).probes, [(address(1), 5), (address(2), 2)].into());
+    }
+
+    #[test]
+    fn dead_rack_is_suspected_within_one_timeout_of_its_first_host() {
+        for phase in 0..10 {
+            let mut network = Network::new(100);
+            network.ring.set_witnesses(witnesses(&nodes(100), "n000"));
+            network.run(SECOND * 10 + INTERVAL * phase, |_, _| LAN);
+            let observed = network.run(SECOND * 2, |to, _| LAN.filter(|_| to > address(10)));
+            let new = observed.suspicions.iter().filter(|(_, suspicion)| suspicion.is_new);
+            let times: Vec<Duration> = new.map(|(after, _)| *after).collect();
+            assert_eq!(times.len(), 10);
+            assert!(times[9] - times[0] <= Duration::from_millis(250), "{phase}: {times:?}");
+        }
     }
 
     #[test]

@@ -42,7 +42,7 @@ fn hosts_that_die_at_about_the_same_time_are_expired_together() {
 #[test]
 fn a_series_of_deaths_does_not_hold_back_the_first_expiry() {
     let mut cluster = Simulation::new(50, 1);
-    for index in [5, 10, 15, 20, 25] {
+    for index in [5, 10, 15, 20, 25, 30] {
         cluster.hosts[index].is_up = false;
         cluster.run(seconds(0.2));
     }
