@@ -160,6 +160,11 @@ impl Host {
         matches!(self.state, State::Silent { .. })
     }
 
+    /// Returns whether it fell silent so recently that a host which died with it may not have done so yet.
+    pub(super) fn has_just_failed(&self, now: Duration) -> bool {
+        matches!(self.state, State::Silent { since } if now - since < INTERVAL + PATIENCE)
+    }
+
     /// Returns whether it is known to be up, by echo replies or by connections.
     pub(super) fn is_up(&self) -> bool {
         self.is_responding() || self.answers_connections()

@@ -263,6 +263,8 @@ struct WatchedRange {
     failed: usize,
     /// The number of fading hosts since then.
     fading: usize,
+    /// Whether one of the failed hosts has only just failed.
+    has_new_failure: bool,
     /// Whether this node hears nobody at all.
     doubts_own_link: bool,
 }
@@ -281,9 +283,9 @@ impl WatchedRange {
         if self.doubts_own_link && is_replacement {
             return false;
         }
+        // Next to a new failure, a fading host has probably died too. Next to an old one, packets have been lost.
+        let run = if self.has_new_failure { self.failed + self.fading } else { self.failed };
         // Finding the end of a long run of dead hosts two at a time would take a timeout for each pair.
-        // Next to a failed host, a fading one has probably died too, and was only pinged later.
-        let run = if self.failed > 0 { self.failed + self.fading } else { 0 };
         let lookahead = if run >= WATCHED { LOOKAHEAD * run } else { 0 };
         self.up + self.awaited < WATCHED + lookahead
     }
@@ -296,10 +298,12 @@ impl WatchedRange {
             self.up += 1;
             self.failed = 0;
             self.fading = 0;
+            self.has_new_failure = false;
         } else if host.is_awaited(now) {
             self.awaited += 1;
         } else {
             self.failed += 1;
+            self.has_new_failure |= host.has_just_failed(now);
         }
     }
 }
@@ -416,6 +420,21 @@ mod tests {
             assert_eq!(times.len(), 10);
             assert!(times[9] - times[0] <= Duration::from_millis(250), "{phase}: {times:?}");
         }
+    }
+
+    #[test]
+    fn packet_loss_next_to_a_dead_host_starts_no_search_for_a_rack() {
+        let mut network = Network::new(100);
+        network.run(SECOND * 10, |_, _| LAN);
+        network.run(SECOND * 20, |to, _| LAN.filter(|_| to != address(2)));
+        let mut sent = 0;
+        let loses_two_of_ten = |to, _| {
+            sent += usize::from(to == address(3));
+            let is_lost = to == address(2) || (to == address(3) && sent % 10 < 2);
+            LAN.filter(|_| !is_lost)
+        };
+        let observed = network.run(SECOND * 30, loses_two_of_ten);
+        assert_eq!(observed.probes.into_keys().collect::<Vec<_>>(), [1, 2, 3].map(address));
     }
 
     #[test]
