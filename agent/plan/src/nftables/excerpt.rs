@@ -117,10 +117,13 @@ mod tests {
             ..ServicePort::default()
         };
         let mut item = ServiceItem {
-            r#type: "NodePort".into(),
-            cluster_ips: vec!["10.96.0.1".into()],
+            r#type: "LoadBalancer".into(),
+            cluster_ips: vec!["10.96.0.1".into(), "fd00:96::1".into()],
+            load_balancer_ips: vec!["192.0.2.1".into()],
+            load_balancer_source_ranges: vec!["198.51.100.0/24".into()],
             ports: PORTS.map(port).into(),
             external_local: kind == 1,
+            internal_local: kind == 4,
             affinity_seconds: if kind == 2 { 60 } else { 0 },
             ..ServiceItem::default()
         };
@@ -135,9 +138,10 @@ mod tests {
                 app_protocol: None,
             };
             let ports = if *state == 4 { &PORTS[..1] } else { &PORTS[..] };
+            let network = if (10..12).contains(&number) { "fd00:244::" } else { "10.244.0." };
             Endpoint {
                 // Two endpoints share each address.
-                address: format!("10.244.0.{}", number / 2),
+                address: format!("{network}{}", number / 2),
                 pod_name: number.to_string(),
                 node_name: if number < 4 { "here" } else { "there" }.into(),
                 lost: *state == 0,
@@ -156,7 +160,7 @@ mod tests {
 
         #[test]
         fn excerpts_yield_the_operations_of_the_whole_rules(
-            kind in 0..4_u8,
+            kind in 0..5_u8,
             states in prop::collection::vec(0..8_u8, 12),
             edits in prop::collection::vec((0..12_usize, 0..8_u8), 1..4),
         ) {
