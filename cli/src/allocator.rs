@@ -5,11 +5,12 @@
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 
 /// jemalloc's settings, which the variable `_RJEM_MALLOC_CONF` overrides. By default it has four arenas per core, and each arena
-/// and thread keeps free memory of its own.
+/// and thread keeps free memory of its own. A thread caches blocks of up to 16 KiB, because a write allocates many that
+/// large, and each would otherwise take the lock of the only arena.
 #[cfg(feature = "jemalloc")]
 #[allow(unsafe_code, reason = "jemalloc finds its settings by this symbol's name")]
 #[unsafe(export_name = "_rjem_malloc_conf")]
-static ALLOCATOR_SETTINGS: &[u8; 46] = b"narenas:1,dirty_decay_ms:2000,tcache_max:1024\0";
+static ALLOCATOR_SETTINGS: &[u8; 47] = b"narenas:1,dirty_decay_ms:2000,tcache_max:16384\0";
 
 /// Makes glibc return the blocks of RocksDB's write buffers when they are freed. By default it raises this threshold
 /// after the first one, and keeps the later ones in an arena per thread. Call this before starting any thread.
