@@ -30,7 +30,9 @@ render_manual() {
 
 render_api() {
   deploy/build/rocksdb.sh
-  RUSTDOCFLAGS="-D warnings" cargo doc --workspace --no-deps --locked --document-private-items
+  # Selecting an example enables the features of dev-dependencies, so cargo reuses the dependencies that clippy has checked.
+  local targets=(--lib --bin fairlead --example ipvs)
+  RUSTDOCFLAGS="-D warnings" cargo doc --workspace "${targets[@]}" --no-deps --locked --document-private-items
 }
 
 case ${1:-} in
