@@ -59,10 +59,10 @@ test-hosts: ## test each data plane with Docker, Podman, firewalls and unusual n
 	@$(BUILD) $(PROFILE)
 	@$(MODULE) deploy.test.hosts $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY)) $(if $(MODES),--modes $(MODES))
 
-test-dns: ## test DNS with glibc, musl, nginx, HAProxy, systemd-resolved, Docker and Podman (needs root; PROFILE=dev, ONLY=musl)
+test-dns: ## test DNS with glibc, musl, nginx, HAProxy, systemd-resolved, Docker and Podman (needs root; SHORT=1, PROFILE=dev, ONLY=musl)
 	@$(PREPARE) build run host-profiles dns-clients
 	@$(BUILD) $(PROFILE)
-	@$(MODULE) deploy.test.dns $(PROGRAM) $(if $(ONLY),--only $(ONLY))
+	@$(MODULE) deploy.test.dns $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY))
 
 test-tools: ## test Helm, Traefik, kube-proxy and other tools, and the recipes (needs root; SHORT=1, PROFILE=dev, ONLY=traefik)
 	@$(PREPARE) build run tools $(if $(if $(ONLY),,$(SHORT)),,databases host-profiles recipes)

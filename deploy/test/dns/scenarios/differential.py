@@ -176,6 +176,5 @@ def differential(lab, shard):
 
 
 for _shard in range(SHARDS):
-    scenario(f"differential-{_shard + 1}", "generated set-ups; SEED and SEEDS choose others", shard=_shard)(
-        differential
-    )
+    _summary = "generated set-ups; SEED and SEEDS choose others"
+    scenario(f"differential-{_shard + 1}", _summary, slow=_shard > 0, shard=_shard)(differential)
