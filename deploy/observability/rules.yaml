@@ -146,13 +146,13 @@ groups:
     labels: {severity: critical}
     annotations:
       summary: Free disk space on server {{ $labels.node }} is below --min-free-mib.
-      description: Free space now. The cluster accepts only deletions once the servers with enough space no longer form a majority.
+      description: Free space now. The cluster refuses writes that need space once the servers with enough space no longer form a majority.
       runbook: deploy/observability/README.md#fairleaddisklow
   - alert: FairleadWritesRefused
     expr: max by (job) (fairlead_alarm_in_force{alarm="space"}) == 1
     labels: {severity: critical}
     annotations:
-      summary: Cluster {{ $labels.job }} accepts only deletions because it is over its storage quota or low on disk space.
+      summary: Cluster {{ $labels.job }} refuses writes that need space because it is over its storage quota or low on disk space.
       description: '`fairlead status` shows the cause. Delete unused objects, raise --quota-mib on every server, or free disk space.'
       runbook: deploy/observability/README.md#fairleadwritesrefused
   - alert: FairleadQuotaNear
@@ -162,7 +162,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: Cluster {{ $labels.job }} is using {{ $value | humanizePercentage }} of its storage quota.
-      description: Delete unused objects or raise --quota-mib on every server. Above the quota, the cluster accepts only deletions.
+      description: Delete unused objects or raise --quota-mib on every server. Above the quota, the cluster refuses writes that need space.
       runbook: deploy/observability/README.md#fairleadquotanear
   - alert: FairleadBackupFails
     expr: fairlead_alarm_in_force{alarm="backup"} == 1

@@ -296,7 +296,7 @@ tests:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", alarm: "disk", severity: "critical"}
       exp_annotations:
         summary: "Free disk space on server n1 is below --min-free-mib."
-        description: "Free space now. The cluster accepts only deletions once the servers with enough space no longer form a majority."
+        description: "Free space now. The cluster refuses writes that need space once the servers with enough space no longer form a majority."
         runbook: deploy/observability/README.md#fairleaddisklow
 - name: FairleadWritesRefused
   interval: 1m
@@ -310,7 +310,7 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", severity: "critical"}
       exp_annotations:
-        summary: "Cluster fairlead accepts only deletions because it is over its storage quota or low on disk space."
+        summary: "Cluster fairlead refuses writes that need space because it is over its storage quota or low on disk space."
         description: "`fairlead status` shows the cause. Delete unused objects, raise --quota-mib on every server, or free disk space."
         runbook: deploy/observability/README.md#fairleadwritesrefused
 - name: FairleadQuotaNear
@@ -329,7 +329,7 @@ tests:
     - exp_labels: {job: "fairlead", severity: "warning"}
       exp_annotations:
         summary: "Cluster fairlead is using 90% of its storage quota."
-        description: "Delete unused objects or raise --quota-mib on every server. Above the quota, the cluster accepts only deletions."
+        description: "Delete unused objects or raise --quota-mib on every server. Above the quota, the cluster refuses writes that need space."
         runbook: deploy/observability/README.md#fairleadquotanear
 - name: FairleadBackupFails
   interval: 1m

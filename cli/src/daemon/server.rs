@@ -154,12 +154,12 @@ pub struct ServerArgs {
     /// Path of the audit log, which records who changed what [default: audit.log in the data directory]
     #[arg(long, env = "FAIRLEAD_AUDIT_LOG")]
     audit_log: Option<PathBuf>,
-    /// Quota for the total size of all objects, in MiB. Above it, only deletions are accepted. Use the same value on
-    /// all servers; 0 disables the quota [default: 1024]
+    /// Quota for the total size of all objects, in MiB. Above it, writes that need space are refused. Use the same
+    /// value on all servers; 0 disables the quota [default: 1024]
     #[arg(long, env = "FAIRLEAD_QUOTA_MIB")]
     quota_mib: Option<u64>,
-    /// Free space required on the data directory's disk, in MiB. Unless a majority of voters have this much, only
-    /// deletions are accepted; 0 disables the check [default: 256]
+    /// Free space required on the data directory's disk, in MiB. Unless a majority of voters have this much, writes
+    /// that need space are refused; 0 disables the check [default: 256]
     #[arg(long, env = "FAIRLEAD_MIN_FREE_MIB")]
     min_free_mib: Option<u64>,
     /// Directory for scheduled backups, which `fairlead snapshot restore` can restore. Backups contain the CA keys and
