@@ -208,6 +208,7 @@ pub const MODULES: [(&str, &[&str]); 3] = [
             "ip_set_hash_ipport",
             "xt_set",
             "xt_ipvs",
+            "xt_addrtype",
             "xt_connmark",
             "dummy",
         ],
