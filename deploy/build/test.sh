@@ -18,7 +18,8 @@ esac
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) + 2))}
 if prefix=$(deploy/build/conda.sh cargo-nextest); then PATH=$prefix/bin:$PATH; fi
 if command -v cargo-nextest > /dev/null; then
-  exec cargo-nextest nextest run --workspace --locked "${targets[@]}" -E "($tier) and (${FILTER:-all()})" "$@"
+  # Without a selection, cargo would also build the examples, which only the benchmarks run.
+  exec cargo-nextest nextest run --workspace --locked "${targets[@]:---tests}" -E "($tier) and (${FILTER:-all()})" "$@"
 fi
 [ -z "${FILTER:-}" ] || { echo "test.sh: FILTER needs cargo-nextest: install it" >&2; exit 1; }
 echo "test.sh: cargo-nextest is not available: using cargo test" >&2
