@@ -36,7 +36,7 @@ demo: ## run a demo with three servers, three nodes, an nginx Service, a LoadBal
 	@$(BUILD) $(if $(filter ipvs,$(MODE)),dev,demo)
 	@deploy/demo/demo.sh $(TARGET)/debug/fairlead
 
-test: ## run all tests (needs root; FILTER='test(dns)' selects tests; SKIP_UNIT=1 skips those that `make check` runs)
+test: ## run all tests (needs root; FILTER='test(dns)' selects tests; SHORT=1 skips the slowest, SKIP_UNIT=1 those that `make check` runs)
 	@$(PREPARE) build run vm test
 	@deploy/build/rocksdb.sh
 	@deploy/build/kubectl.sh > /dev/null || echo "make: kubectl is not available, so the tests that use it will fail" >&2

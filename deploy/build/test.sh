@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Runs the workspace's tests with cargo-nextest, or with `cargo test` where that can't be had. The last line counts them.
 # Usage: test.sh [all|unit|integration] [ARGUMENT…]    unit: those of `make check`; integration: all others.
-# FILTER, a nextest filterset, narrows the selection.
+# FILTER, a nextest filterset, narrows the selection. SHORT=1 makes nextest leave out the tests in slow-tests.txt.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
@@ -18,6 +18,11 @@ esac
 export NEXTEST_TEST_THREADS=${NEXTEST_TEST_THREADS:-$(($(nproc) + 2))}
 if prefix=$(deploy/build/conda.sh cargo-nextest); then PATH=$prefix/bin:$PATH; fi
 if command -v cargo-nextest > /dev/null; then
+  if [ -n "${SHORT:-}" ]; then
+    slow=$(grep -vE '^(#|$)' deploy/build/slow-tests.txt | paste -sd '|')
+    tier="($tier) and not ($slow)"
+    echo "test.sh: SHORT leaves out the tests in deploy/build/slow-tests.txt" >&2
+  fi
   # Without a selection, cargo would also build the examples, which only the benchmarks run.
   exec cargo-nextest nextest run --workspace --locked "${targets[@]:---tests}" -E "($tier) and (${FILTER:-all()})" "$@"
 fi
