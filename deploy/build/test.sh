@@ -5,6 +5,7 @@
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
+export RUSTC_WRAPPER=${RUSTC_WRAPPER-$PWD/deploy/build/rustc-wrapper.sh}
 # The unit tests of Jepsen's disk mount a file system, and those of the agent's keepers write rules. Both need root.
 unit='(kind(lib) or kind(bin) or binary(tidy)) and not test(/^(disk|kernel::keeper)::tests::/)'
 # Not tests: other tests start these as subprocesses.
