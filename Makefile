@@ -75,10 +75,11 @@ test-failover: ## test dead hosts, dead backends and LoadBalancer addresses (nee
 	@$(MODULE) deploy.test.failover $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY)) $(if $(MODES),--modes $(MODES)) \
 		$(if $(SEEDS),--seeds $(SEEDS)) $(if $(JOBS),--jobs $(JOBS))
 
-test-ui: ## test `fairlead ui` in headless Chromium against a real cluster (needs root; PROFILE=dev, ONLY=outages, SCREENSHOTS=DIR)
+test-ui: ## test `fairlead ui` in headless Chromium against a real cluster (needs root; SHORT=1, PROFILE=dev, ONLY=outages, SCREENSHOTS=DIR)
 	@$(PREPARE) build run browser
 	@$(BUILD) $(PROFILE)
-	@$(MODULE) deploy.test.ui $(PROGRAM) $(if $(ONLY),--only $(ONLY)) $(if $(SCREENSHOTS),--screenshots $(SCREENSHOTS))
+	@$(MODULE) deploy.test.ui $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY)) \
+		$(if $(SCREENSHOTS),--screenshots $(SCREENSHOTS))
 
 record-differential: ## record kube-apiserver's answers for the differential test (ONLY selects modules of cli/tests/differential/cases)
 	@$(PREPARE) differential

@@ -27,8 +27,8 @@ ADMINISTRATOR = BOOTSTRAP / "admin.yaml"
 SUITE = Suite(HostCase)
 
 
-def scenario(name, summary):
-    """Registers a function that takes a Lab with a running, empty cluster."""
+def scenario(name, summary, slow=False):
+    """Registers a function that takes a Lab with a running, empty cluster. --short leaves out a `slow` one."""
 
     def call(function, case):
         lab = Lab(case)
@@ -38,7 +38,8 @@ def scenario(name, summary):
             function(lab, lab.page)
             lab.page.expect_clean("at the end")
 
-    return SUITE.register(name, summary, call, modes=("nftables",), short=("nftables",))
+    modes = ("nftables",)
+    return SUITE.register(name, summary, call, modes=modes, short=() if slow else modes, slow=slow)
 
 
 class Lab(FailoverLab):

@@ -1,3 +1,3 @@
 """Importing this package registers the scenarios, the longest first."""
 
-from deploy.test.ui.scenarios import outages, failures, pages, traffic, access, lists  # noqa: F401, I001
+from deploy.test.ui.scenarios import lists, access, failures, pages, outages, traffic  # noqa: F401, I001

@@ -12,7 +12,9 @@ SERVER_SECTIONS = "(?!node |traffic|endpoints).*"
 LAG_COLUMN = ":nth-child(5)"
 
 
-@scenario("failures", "a killed backend, an ejection, dropped packets, drift, a host condition, and failing nodes")
+@scenario(
+    "failures", "a killed backend, an ejection, dropped packets, drift, a host condition, and failing nodes", slow=True
+)
 def failures(lab, page):
     shop.create(lab)
     lab.start_ui()
