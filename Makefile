@@ -183,7 +183,7 @@ jepsen: ## run the fault-injection scenarios and mutants (needs root; PROFILE=de
 	@$(PREPARE) build run jepsen
 	@deploy/build/jepsen.sh $(PROFILE) $(if $(FULL),full,short)
 
-jepsen-smoke: ## run four fault-injection scenarios with a fixed seed and the dev build (needs root)
+jepsen-smoke: ## run three fault-injection scenarios with a fixed seed and the dev build (needs root)
 	@$(PREPARE) build run jepsen
 	@deploy/build/jepsen.sh dev smoke
 
