@@ -2,7 +2,7 @@
 # Runs the Ansible collection against real Debian hosts with systemd (hosts.sh) by real ansible-core over ssh, with a service that is
 # asked all the while: requests sent and failed are counted in each phase. The exit status is 0 only if all held; nothing is left.
 # Usage: deploy.sh FAIRLEAD [NEWER]    the program, and one of a later version, to which it is upgraded
-# SHORT=1: three hosts; site in check mode, site, site again, traffic and names, units that are restarted, reset, the tutorial, one seed of the lifecycle. Otherwise six, and everything else.
+# SHORT=1: three hosts; site, traffic and names, units that are restarted, reset, the tutorial. Otherwise six, and everything else.
 # RELEASED=FILE: the program of the latest release, whose cluster the full form upgrades.
 # PHASES="a b": only these, for trying. KEEP=1: the hosts stay up (hosts.sh down). REPORT=FILE: the report as JSON.
 set -euo pipefail
@@ -43,7 +43,7 @@ trap 'result=stopped; exit 130' INT
 trap 'result=stopped; exit 143' TERM HUP
 trap 'fail "a command failed, as said above"' ERR
 
-phases=${PHASES:-$([ -n "$short" ] && echo "up virgin site again traffic dns units reset tutorial dhcp lifecycle" ||
+phases=${PHASES:-$([ -n "$short" ] && echo "up site traffic dns units reset tutorial" ||
   echo "up virgin site again traffic dns units upgrade add remove power backup rotate quorum reset tutorial tutorial_again pod_network mishaps refusals interruptions adoption down up engines down up dhcp release_upgrade lifecycle")}
 for phase in $phases; do "phase_$phase"; done
 result="all held"

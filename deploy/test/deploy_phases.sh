@@ -299,7 +299,9 @@ phase_reset() {
   for one in $(members agents); do
     picture "$one" | diff "$run/before-$one" - || fail "reset left something on $one, or took too much"
   done
-  play reset -e fairlead_confirm=reset || fail "reset fails the second time"
+  if [ -z "$short" ]; then
+    play reset -e fairlead_confirm=reset || fail "reset fails the second time"
+  fi
   held "files, units, users, rules and settings of the hosts are as they were before"
 }
 
