@@ -8,6 +8,8 @@
 %global clamp_mtime_to_source_date_epoch 1
 # They restart one after the other, so the standby or the agent always answers node-local DNS.
 %global units fairlead-server.service fairlead-dns-standby.service fairlead-agent.service
+# These stop and restart with the agent.
+%global optional_units fairlead-podman.socket fairlead-address-hook.service
 
 Name: fairlead
 Version: %{package_version}
@@ -49,8 +51,9 @@ rm -f /var/lib/fairlead/removed-version
 for file in /etc/systemd/system/fairlead-* /etc/sysusers.d/fairlead.conf /etc/tmpfiles.d/fairlead.conf; do
     if [ -f "$file" ] && grep -q '^# Written by fairlead init or join' "$file"; then
         rm "$file"
-        link=/etc/systemd/system/multi-user.target.wants/${file##*/}
-        [ ! -L "$link" ] || ln -sf "/usr/lib/systemd/system/${file##*/}" "$link"
+        for link in /etc/systemd/system/*.wants/"${file##*/}"; do
+            [ ! -L "$link" ] || ln -sf "/usr/lib/systemd/system/${file##*/}" "$link"
+        done
     fi
 done
 systemd-sysusers fairlead.conf || exit 1
@@ -81,7 +84,7 @@ if [ -n "$(ls -A /var/lib/fairlead/agent 2> /dev/null)" ]; then
         echo "fairlead: this node's rules stay in its kernel until it boots." >&2
     fi
 fi
-systemctl --quiet --no-reload disable %{units}
+systemctl --quiet --no-reload disable %{units} %{optional_units}
 [ -z "$(ls -A /var/lib/fairlead/server 2> /dev/null)" ] || echo %{version} > /var/lib/fairlead/removed-version
 exit 0
 

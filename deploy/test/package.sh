@@ -245,6 +245,8 @@ refuse "cleanup leaves a running agent's rules" inside fairlead agent cleanup
 expect "stopped, its rules go" sh_in 'systemctl stop fairlead-agent && fairlead agent cleanup && ! nft list tables | grep fairlead'
 
 echo "package.sh: purged"
+expect "the optional units are enabled" inside systemctl enable fairlead-podman.socket fairlead-address-hook.service
+sh_in 'echo TOKEN=example > /etc/default/fairlead-address-hook'
 expect "it is purged" inside dpkg -P fairlead
 expect "no user is left" sh_in '! getent passwd fairlead && ! getent passwd fairlead-agent && ! getent group fairlead && ! getent group fairlead-agent'
 expect "no file is left" sh_in 'left=$(find / -xdev -iname "*fairlead*" -not -path "/proc/*" -not -path "/sys/*" -not -path "/root/.cache/*"; find / -xdev \( -nouser -o -nogroup \) -not -path "/proc/*"); echo "$left"; [ -z "$left" ]'
@@ -253,6 +255,7 @@ expect "no unit is left" sh_in '[ -z "$(systemctl list-units --all --no-legend "
 . deploy/test/package_formats.sh
 test_rpm
 test_install_script
+test_package_over_binary
 test_image
 
 echo "package.sh: $held hold, $failed fail"

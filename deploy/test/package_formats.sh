@@ -21,6 +21,7 @@ test_rpm() {
   spoke "with a reason" FAIRLEAD_DOWNGRADE=yes
   expect "unless it is meant" inside env FAIRLEAD_DOWNGRADE=yes "${install[@]}" --oldpackage /root/old.rpm
   expect "and up again" inside "${install[@]}" /root/new.rpm
+  expect "the optional units are enabled" inside systemctl enable fairlead-podman.socket fairlead-address-hook.service
   expect "it is removed" inside rpm --erase fairlead
   expect "the host's resolver is restored" inside cmp /root/resolv.conf /etc/resolv.conf
   refuse "nothing runs" inside pgrep -x fairlead
@@ -52,6 +53,19 @@ test_install_script() {
   expect "systemd has read them" test "$(show fairlead-agent Description)" != old
   expect "the daemons restart" inside systemctl restart fairlead-server fairlead-agent
   until_true "the cluster takes a Service" 60 inside fairlead create service clusterip web --tcp 80
+}
+
+# Continues on the host that test_install_script has set up.
+test_package_over_binary() {
+  echo "package.sh: the package replaces a lone binary"
+  expect "/usr becomes writable" inside mount -o remount,bind,rw /usr
+  expect "the optional units are enabled" inside systemctl enable fairlead-podman.socket fairlead-address-hook.service
+  expect "it installs" inside dpkg -i /root/new.deb
+  local link
+  for link in multi-user.target.wants/fairlead-{server,agent}.service \
+    fairlead-agent.service.wants/fairlead-{podman.socket,address-hook.service}; do
+    expect "${link##*/} stays enabled" inside test "/etc/systemd/system/$link" -ef "/usr/lib/systemd/system/${link##*/}"
+  done
 }
 
 # Runs podman in the namespace `out`, with storage of its own.
