@@ -130,7 +130,10 @@ phase_upgrade() {
   old=$("$run/fairlead" --version | cut -d' ' -f2) new=$("$run/fairlead-newer" --version | cut -d' ' -f2)
   step "upgrade under load"
   load_begin $(members agents)
+  on flh1 "systemd-run --quiet --unit=version-loop sh -c 'while fairlead --version > /dev/null; do sleep 0.02; done'"
   play upgrade -e "fairlead_file=$run/fairlead-newer" || fail "upgrade fails"
+  on flh1 'systemctl --quiet is-active version-loop && systemctl stop version-loop' ||
+    fail "the binary did not run while it was being replaced"
   versions_are "$new" || fail "not every host runs $new"
   load_held "$old to $new on $(members agents | wc -l) hosts, servers one by one"
   step "rollback under load"

@@ -15,14 +15,22 @@
 - name: Install Fairlead
   when: not fairlead_staged.endswith('.deb')
   block:
-    - name: Install the binary
+    # The copy module keeps its file open for writing until it exits. A unit or script that ran the binary meanwhile would
+    # fail with "Text file busy", so the file gets its real name afterwards.
+    - name: Copy the binary
       ansible.builtin.copy:
         src: "{{ fairlead_staged }}"
-        dest: /usr/bin/fairlead
+        dest: /usr/bin/.fairlead.new
         remote_src: true
         owner: root
         group: root
         mode: "0755"
+      when: fairlead_host.differs
+
+    - name: Install the binary
+      ansible.builtin.command:
+        argv: [mv, /usr/bin/.fairlead.new, /usr/bin/fairlead]
+      changed_when: true
       when: fairlead_host.differs
 
     - name: Install the systemd units, sysusers and tmpfiles configuration

@@ -92,6 +92,7 @@
     state: absent
   loop:
     - /usr/bin/fairlead
+    - /usr/bin/.fairlead.new
     - /usr/lib/systemd/system/fairlead-server.service
     - /usr/lib/systemd/system/fairlead-agent.service
     - /usr/lib/systemd/system/fairlead-dns-standby.service
