@@ -228,6 +228,8 @@ impl crate::workload::report::WorkloadReporter {
 }
 
 // Released with these traits, which newer private fields lack.
+impl std::panic::UnwindSafe for crate::host::Options {}
+impl std::panic::RefUnwindSafe for crate::host::Options {}
 impl std::panic::UnwindSafe for crate::outlier::Ejections {}
 impl std::panic::RefUnwindSafe for crate::outlier::Ejections {}
 impl std::panic::UnwindSafe for crate::sync::certificate::NodeCertificate {}
