@@ -11,9 +11,9 @@
 mod reset;
 mod socket;
 mod table;
+mod throttle;
 
 use crate::kernel::linux::namespace::in_namespace;
-use crate::kernel::time_budget::TimeBudget;
 use crate::plan::Family;
 use crate::plan::flows::{Flow, FlowSelector, Frontend, ReplySource};
 use crate::plan::service::Protocol;
@@ -32,16 +32,8 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 pub use table::FlowTuple;
 use table::{Entry, Filter, Table};
+use throttle::{Throttle, has_same_pause};
 
-/// CPU time that scans may use before they are throttled, so that occasional changes are handled immediately.
-const SCAN_BURST: Duration = Duration::from_millis(50);
-/// Once throttled, a scan is followed by a pause of this many times its CPU time, which is 0.25% of a core.
-const PAUSE_FACTOR: u32 = 400;
-/// Upper limit of the pause. It is halved for UDP and SCTP flows, which stay broken until they are deleted, whereas a
-/// TCP client is reset or times out.
-const MAX_PAUSE: Duration = Duration::from_secs(4);
-/// The pause is at least this many times the scan's CPU time, even if that exceeds [`MAX_PAUSE`].
-const MIN_PAUSE_FACTOR: u32 = 3;
 /// A scan uses one filtered dump per address if the table has at least this many flows per address, up to
 /// [`MAX_FILTERED_DUMPS`] addresses. Otherwise a single dump per family covers them all.
 ///
@@ -123,9 +115,9 @@ impl ConntrackCleaner {
             return;
         }
         let mut state = self.shared.state.locked();
-        // The worker already knows that a scan is due, and more TCP flows do not shorten its pause.
-        let skip_wakeup = state.pending.last().is_some_and(|last| last.rescan_at.is_none())
-            && flows.iter().all(|flows| flows.frontend.protocol == Protocol::Tcp);
+        // The worker need not wake up for requests that wait as long as one that it already knows of.
+        let known = state.pending.last().filter(|last| last.rescan_at.is_none());
+        let skip_wakeup = known.is_some_and(|known| flows.iter().all(|flows| has_same_pause(flows, &known.flows)));
         state.sequence += 1;
         let sequence = state.sequence;
         state.pending.extend(flows.into_iter().map(|flows| DeleteRequest { flows, sequence, rescan_at: None }));
@@ -171,13 +163,14 @@ impl State {
         due
     }
 
-    /// Returns the time until the next request is due, or `None` if none is pending.
-    fn time_until_due(&self) -> Option<Duration> {
+    /// Returns the time until a request is both due and allowed by `throttle`, or `None` if none is pending.
+    fn time_until_scan(&self, throttle: &Throttle) -> Option<Duration> {
         let now = Instant::now();
-        self.pending
-            .iter()
-            .map(|request| request.rescan_at.map_or(Duration::ZERO, |due| due.saturating_duration_since(now)))
-            .min()
+        let time_until_allowed = |request: &DeleteRequest| {
+            let until_due = request.rescan_at.map_or(Duration::ZERO, |due| due.saturating_duration_since(now));
+            until_due.max(throttle.remaining_pause(&request.flows, now))
+        };
+        self.pending.iter().map(time_until_allowed).min()
     }
 
     /// Ends a scan and schedules a second one for the requests that had their first, except for the sweep at startup.
@@ -236,9 +229,8 @@ struct Worker {
 
 impl Worker {
     fn run(mut self) {
-        let mut throttled_scan = None;
-        let mut budget = TimeBudget::new(PAUSE_FACTOR, SCAN_BURST, Instant::now());
-        while self.wait(throttled_scan) {
+        let mut throttle = Throttle::new(Instant::now());
+        while self.wait(&throttle) {
             std::thread::sleep(SCAN_DELAY);
             let (started, cpu_before) = (Instant::now(), cpu_time());
             let requests = self.shared.state.locked().take_due();
@@ -250,31 +242,20 @@ impl Worker {
                 }
             }
             metrics::histogram!("fairlead_agent_flows_look_seconds").record(started.elapsed().as_secs_f64());
-            // The sweep at startup runs only once, so it is not charged to the budget.
-            let is_startup_sweep =
-                requests.iter().any(|request| matches!(request.flows.answered, ReplySource::ByOthersThan(_)));
-            let cost = if is_startup_sweep { Duration::ZERO } else { cpu_time().saturating_sub(cpu_before) };
-            let ended = Instant::now();
-            throttled_scan =
-                Some((ended, cost)).filter(|_| budget.spend(cost, pause_after_scan(cost, false), ended) > ended);
+            let cost = cpu_time().saturating_sub(cpu_before);
+            throttle.charge(requests.iter().map(|request| &request.flows), cost, Instant::now());
             self.shared.state.locked().finish_scan(requests);
         }
     }
 
     /// Blocks until a request is due and the pause is over. Returns `false` if the worker should exit.
-    ///
-    /// `throttled_scan` is the end time and CPU time of the last scan, if it exceeded the budget.
-    fn wait(&self, throttled_scan: Option<(Instant, Duration)>) -> bool {
+    fn wait(&self, throttle: &Throttle) -> bool {
         let mut state = self.shared.state.locked();
         loop {
             if state.closed {
                 return state.pending.iter().any(|request| request.rescan_at.is_none());
             }
-            let is_urgent = state.pending.iter().any(|pending| pending.flows.frontend.protocol != Protocol::Tcp);
-            let remaining = throttled_scan.map_or(Duration::ZERO, |(ended, cost)| {
-                (ended + pause_after_scan(cost, is_urgent)).saturating_duration_since(Instant::now())
-            });
-            state = match state.time_until_due().map(|next| next.max(remaining)) {
+            state = match state.time_until_scan(throttle) {
                 Some(Duration::ZERO) => return true,
                 Some(remaining) => ignore_poison(self.shared.changed.wait_timeout(state, remaining)).0,
                 None => ignore_poison(self.shared.changed.wait(state)),
@@ -349,13 +330,6 @@ fn group_into_dumps(
     by_family
 }
 
-/// Returns the pause after a scan that used `cost` of CPU time. It is halved if `is_urgent`, but is never less than
-/// [`MIN_PAUSE_FACTOR`] times the cost.
-fn pause_after_scan(cost: Duration, is_urgent: bool) -> Duration {
-    let divisor = if is_urgent { 2 } else { 1 };
-    (cost * (PAUSE_FACTOR / divisor)).min((MAX_PAUSE / divisor).max(cost * MIN_PAUSE_FACTOR))
-}
-
 /// Returns this thread's CPU time. Unlike wall time, it does not grow when the machine is busy.
 fn cpu_time() -> Duration {
     let Ok(usage) = getrusage(UsageWho::RUSAGE_THREAD) else {
@@ -405,7 +379,7 @@ mod tests {
         let endpoint: SocketAddr = "10.244.0.1:80".parse().unwrap();
         let mut state =
             State { pending: vec![delete_request(ReplySource::By(endpoint), 1, Protocol::Tcp)], ..State::default() };
-        assert_eq!(state.time_until_due(), Some(Duration::ZERO));
+        assert_eq!(state.time_until_scan(&Throttle::new(Instant::now())), Some(Duration::ZERO));
         let due = state.take_due();
         assert_eq!((due.len(), state.oldest_in_scan, state.is_idle()), (1, Some(1), false));
         state.served_at.insert(endpoint, 2);
@@ -438,17 +412,6 @@ mod tests {
         );
         let many: Vec<DeleteRequest> = (1..=9).map(|n| request_for(&format!("10.244.0.{n}:80"))).collect();
         assert_eq!(group_into_dumps(&many, 1_000_000).len(), 1);
-    }
-
-    #[test]
-    fn pause_limits_cpu_share_of_scans() {
-        for (cost, expected, expected_urgent) in
-            [(1, 400, 200), (10, 4_000, 2_000), (700, 4_000, 2_100), (1_400, 4_200, 4_200)]
-        {
-            let pauses =
-                [false, true].map(|is_urgent| pause_after_scan(Duration::from_millis(cost), is_urgent).as_millis());
-            assert_eq!(pauses, [expected, expected_urgent], "{cost} ms");
-        }
     }
 
     #[test]
