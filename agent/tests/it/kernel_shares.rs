@@ -7,7 +7,7 @@
 use crate::common::agent::Agent;
 use crate::common::contract;
 use crate::common::distribution::{assert_weighted_distribution, weighted_endpoint};
-use crate::common::net::{Net, RESPONSE_TIMEOUT, sh};
+use crate::common::net::{Net, RESPONSE_TIMEOUT, poll_until, sh};
 use crate::common::programmed_kernel::ProgrammedKernel;
 use crate::common::{endpoint, service, uninterrupted};
 use fairlead_agent::Mode;
@@ -247,10 +247,8 @@ async fn removed_endpoint_keeps_connections_only_if_alive_nftables() {
     let endpoints = crate::common::endpoint_changes("echo", &[removed(1, true), removed(2, false)], &[]);
     stream.send_delta(NodeDelta { from: Some(3), to: 4, endpoints, ..NodeDelta::default() }).await;
     assert_eq!(stream.next_applied().await, 4);
-    let deadline = Instant::now() + RESPONSE_TIMEOUT;
-    while is_open(connections.get_mut(&2).unwrap()) {
-        assert!(Instant::now() < deadline, "the connection to the dead pod must be reset");
-    }
+    let to_dead_pod = connections.get_mut(&2).unwrap();
+    poll_until("the connection to the dead pod is reset", || is_open(to_dead_pod), |is_open| !is_open);
     assert!(is_open(connections.get_mut(&1).unwrap()), "the connection to the running pod must stay open");
     assert_eq!(
         net.count_responses("out", "10.96.0.81:81", 1).into_keys().collect::<Vec<_>>(),

@@ -13,6 +13,9 @@ use std::time::Duration;
 pub const DROP_TIMEOUT: Duration = Duration::from_millis(900);
 /// How long to wait for a response that is expected to arrive.
 pub const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long [`poll_until`] waits. All namespaces share one conntrack table, so the flows of other tests can make an
+/// agent pause its cleanup for four seconds.
+const POLL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The network namespaces of the node, its pods and the client. They are deleted on drop.
 pub struct Net {
@@ -166,7 +169,7 @@ fn assert_prerequisites() {
     }
 }
 
-/// Polls until `is_expected` accepts the result, and returns it. Panics after [`RESPONSE_TIMEOUT`]. Needed because conntrack
+/// Polls until `is_expected` accepts the result, and returns it. Panics after a timeout. Needed because conntrack
 /// entries are deleted shortly after a rule change, not before it.
 pub fn poll_until<T: std::fmt::Debug>(
     description: &str,
@@ -179,7 +182,7 @@ pub fn poll_until<T: std::fmt::Debug>(
         if is_expected(&result) {
             return result;
         }
-        assert!(start.elapsed() < RESPONSE_TIMEOUT, "{description}: {result:?}");
+        assert!(start.elapsed() < POLL_TIMEOUT, "{description}: {result:?}");
         std::thread::sleep(Duration::from_millis(10));
     }
 }
