@@ -19,7 +19,7 @@ use fairlead_proto::v1::{
 };
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// Programs the contract's Services with `writer` and traces the state that `reader` observes. Separate handles ensure
 /// that the trace uses only what the kernel lists.
@@ -87,7 +87,7 @@ fn traced_maglev_hash_matches_kernel() {
 struct Fixture {
     net: Net,
     stream: AgentStream,
-    cancel: CancellationToken,
+    cancel: DropGuard,
     task: tokio::task::JoinHandle<Result<(), fairlead_agent::AgentError>>,
     _state: tempfile::TempDir,
 }
@@ -118,7 +118,7 @@ impl Fixture {
             ))
             .await;
         assert_eq!(stream.next_applied().await, 3);
-        Self { net, stream, cancel, task, _state: state }
+        Self { net, stream, cancel: cancel.drop_guard(), task, _state: state }
     }
 
     async fn query(&mut self, query: DataplaneQuery) -> DataplaneAnswer {
@@ -149,7 +149,7 @@ impl Fixture {
     }
 
     async fn stop(self) {
-        self.cancel.cancel();
+        drop(self.cancel);
         self.task.await.unwrap().unwrap();
     }
 }

@@ -183,6 +183,8 @@ fn any_server_can_query_any_node() {
     let state = tempfile::tempdir().unwrap();
     let runtime = tokio::runtime::Runtime::new().unwrap();
     let cancel = tokio_util::sync::CancellationToken::new();
+    // Stops the agent if the test fails, so that the runtime does not wait for it forever.
+    let _cancel_on_drop = cancel.clone().drop_guard();
     let config = fairlead_agent::Config {
         node_name: "node1".into(),
         servers: vec![cluster.grpc(1)],

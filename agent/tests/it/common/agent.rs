@@ -8,13 +8,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 
 /// An agent that runs in the test process and programs the node's network namespace.
 pub struct Agent {
     /// Stops the agent when cancelled.
     pub cancel: CancellationToken,
     task: tokio::task::JoinHandle<Result<(), fairlead_agent::AgentError>>,
+    /// Without this, a failed test would hang, because its runtime waits for the threads of the agent.
+    _cancel_on_drop: DropGuard,
 }
 
 impl Agent {
@@ -30,7 +32,8 @@ impl Agent {
             ..Config::default()
         };
         let cancel = CancellationToken::new();
-        Self { task: tokio::spawn(fairlead_agent::run(config, cancel.clone())), cancel }
+        let task = tokio::spawn(fairlead_agent::run(config, cancel.clone()));
+        Self { task, _cancel_on_drop: cancel.clone().drop_guard(), cancel }
     }
 
     pub async fn stop(self) {
