@@ -89,7 +89,10 @@ systemctl --quiet --no-reload disable %{units} %{optional_units}
 exit 0
 
 %postun
-[ ! -d /run/systemd/system ] || systemctl daemon-reload
+[ -d /run/systemd/system ] || exit 0
+systemctl daemon-reload
+# A unit that has failed would keep the host degraded after its file is gone.
+[ "$1" != 0 ] || systemctl reset-failed 'fairlead-*'
 exit 0
 
 %files

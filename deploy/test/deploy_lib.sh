@@ -218,6 +218,7 @@ find / -xdev \( -path /proc -o -path /sys -o -path /run -o -path /tmp -o -path /
 find /etc -xdev -type f ! -name '*-' -exec sha256sum {} + | sort -k 2
 ls -A /run | grep -i fairlead || true
 systemctl list-unit-files --no-legend --no-pager | sort
+systemctl list-units --no-legend 'fairlead*'
 getent passwd; getent group
 nft list ruleset; iptables-save; ip6tables-save 2> /dev/null | grep -v '^#'
 ip rule; ip -br link 2> /dev/null | awk '{sub(/@.*/, "", $1); print $1}'

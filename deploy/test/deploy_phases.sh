@@ -298,6 +298,7 @@ phase_reset() {
   fl delete svc web > /dev/null 2>&1 || true
   play reset || true
   grep -q 'pass -e fairlead_confirm=reset' "$last_play" || fail "reset does not ask whether it is meant"
+  on flh1 '! systemd-run --quiet --wait --unit=fairlead-broken false' || fail "no failed unit is there to be cleared"
   play reset -e fairlead_confirm=reset || fail "reset fails"
   for one in $(members agents); do
     picture "$one" | diff "$run/before-$one" - || fail "reset left something on $one, or took too much"

@@ -26,7 +26,7 @@ withdraw() {
 
 host_state() {
   picture "$1" 2> /dev/null | grep -v -e '/srv/hello' -e 'hello\.service' -e ' transient ' -e '^#' | sed 's/\[[0-9]*:[0-9]*\]//; s/packets [0-9]* bytes [0-9]*//'
-  on "$1" 'ip -br address | sed "s/@[^ ]* *//; s/ fe80[^ ]*//"; ip route; cat /etc/resolv.conf; systemctl list-units --no-legend "fairlead*"'
+  on "$1" 'ip -br address | sed "s/@[^ ]* *//; s/ fe80[^ ]*//"; ip route; cat /etc/resolv.conf'
 }
 
 # `leave` keeps the backups on purpose.

@@ -247,6 +247,7 @@ expect "stopped, its rules go" sh_in 'systemctl stop fairlead-agent && fairlead 
 echo "package.sh: purged"
 expect "the optional units are enabled" inside systemctl enable fairlead-podman.socket fairlead-address-hook.service
 sh_in 'echo TOKEN=example > /etc/default/fairlead-address-hook'
+refuse "a unit has failed" inside systemd-run --wait --unit=fairlead-broken false
 expect "it is purged" inside dpkg -P fairlead
 expect "no user is left" sh_in '! getent passwd fairlead && ! getent passwd fairlead-agent && ! getent group fairlead && ! getent group fairlead-agent'
 expect "no file is left" sh_in 'left=$(find / -xdev -iname "*fairlead*" -not -path "/proc/*" -not -path "/sys/*" -not -path "/root/.cache/*"; find / -xdev \( -nouser -o -nogroup \) -not -path "/proc/*"); echo "$left"; [ -z "$left" ]'

@@ -22,7 +22,9 @@ test_rpm() {
   expect "unless it is meant" inside env FAIRLEAD_DOWNGRADE=yes "${install[@]}" --oldpackage /root/old.rpm
   expect "and up again" inside "${install[@]}" /root/new.rpm
   expect "the optional units are enabled" inside systemctl enable fairlead-podman.socket fairlead-address-hook.service
+  refuse "a unit has failed" inside systemd-run --wait --unit=fairlead-broken false
   expect "it is removed" inside rpm --erase fairlead
+  expect "no failed unit is left" sh_in '! systemctl list-units --failed | grep fairlead'
   expect "the host's resolver is restored" inside cmp /root/resolv.conf /etc/resolv.conf
   refuse "nothing runs" inside pgrep -x fairlead
   expect "no rule is left" sh_in '! nft list tables | grep fairlead'

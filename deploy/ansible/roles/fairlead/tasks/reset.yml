@@ -159,3 +159,9 @@
   ansible.builtin.systemd_service:
     daemon_reload: true
   when: fairlead_files is changed # noqa: no-handler
+
+# A server that was removed from its cluster exits with an error, and systemd would report the host as degraded.
+- name: Clear the failed state of the removed units
+  ansible.builtin.command: # noqa: command-instead-of-module
+    argv: [systemctl, reset-failed, "fairlead-*"]
+  changed_when: false
