@@ -170,6 +170,8 @@ phase_refusals() {
   said "Service range 10.112.0.0/12"
   said "on port 7453"
   read_tokens
+  # The agent updates its rules once it knows that no other host routes eth1's network through this one.
+  within 30 "the agent's rules do not settle" on flh1 'nft list ruleset 2> /dev/null | grep -qwF 10.96.5.1'
   refuses flh1 'fairlead init --name other' "set up with --name flh1"
   refuses flh1 'fairlead leave' "only voting server" --force
   held "each cause is named, and the host stays as it was"
