@@ -36,11 +36,8 @@ _numbers = itertools.count()
 
 
 def scenario(name, summary, modes=("nftables",), slow=False, **arguments):
-    """Registers a function that takes a Lab and `arguments`.
-
-    --short leaves out a `slow` scenario, and IPVS mode, in whose user-mode kernel containers start slowly.
-    """
-    short_modes = [] if slow else [mode for mode in modes if mode != "ipvs"]
+    """Registers a function that takes a Lab and `arguments`. --short leaves out a `slow` scenario."""
+    short_modes = () if slow else modes
     fields = {"modes": modes, "short": short_modes, "slow": slow}
     return SUITE.register(name, summary, lambda function, case: function(Lab(case), **arguments), **fields)
 
