@@ -119,23 +119,29 @@
     - "{{ fairlead_staging }}"
   register: fairlead_files
 
+- name: Look for root's cache
+  ansible.builtin.stat:
+    path: /root/.cache/fairlead
+  register: fairlead_root_cache
+
 - name: Find the members that root's commands have cached
   ansible.builtin.find:
     paths: /root/.cache/fairlead
     patterns: "*.fairlead-members"
   register: fairlead_cached
+  when: fairlead_root_cache.stat.exists
 
 - name: Remove the cached members
   ansible.builtin.file:
     path: "{{ item }}"
     state: absent
-  loop: "{{ fairlead_cached.files | map(attribute='path') }}"
+  loop: "{{ fairlead_cached.files | default([]) | map(attribute='path') }}"
 
 - name: Remove the cache's directories if they are empty
   ansible.builtin.command:
     argv: [rmdir, --ignore-fail-on-non-empty, /root/.cache/fairlead, /root/.cache]
     removes: /root/.cache/fairlead
-  when: fairlead_cached.matched > 0
+  when: fairlead_cached.matched | default(0) > 0
 
 - name: Remove the users
   ansible.builtin.user:
