@@ -170,6 +170,7 @@ phase_refusals() {
   said "Service range 10.112.0.0/12"
   said "on port 7453"
   read_tokens
+  on flh3 dig +time=2 -p 7453 @10.77.0.11 example.internal SOA > /dev/null || fail "the firewall closes the server's DNS port"
   # The agent updates its rules once it knows that no other host routes eth1's network through this one.
   within 30 "the agent's rules do not settle" on flh1 'nft list ruleset 2> /dev/null | grep -qwF 10.96.5.1'
   refuses flh1 'fairlead init --name other' "set up with --name flh1"

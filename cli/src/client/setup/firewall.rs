@@ -1,7 +1,7 @@
 //! Finds the ports that the host's firewall blocks, and opens and closes them in ufw and firewalld.
 
 use super::addresses::HostAddress;
-use super::layout::{DNS_PORT, GRPC_PORT, HTTPS_PORT, PEER_PORT};
+use super::layout::{GRPC_PORT, HTTPS_PORT, PEER_PORT};
 use crate::client::diagnosis::findings::Finding;
 use crate::system::command;
 use fairlead_agent::host::ruleset::{Blocker, Hook, Packet, PortOpening, Ruleset};
@@ -72,14 +72,14 @@ pub fn examine(address: &HostAddress, dns_port: u16, may_open: bool) -> (Vec<Ope
         Ok(rules) => rules,
         Err(error) => return (Vec::new(), vec![Finding::warn(format!("the firewall was not examined: {error}"), "")]),
     };
-    let mut ports = vec![
+    let ports = [
         (GRPC_PORT, "tcp", "nodes and clients"),
         (PEER_PORT, "tcp", "other servers"),
         (HTTPS_PORT, "tcp", "kubectl"),
+        // No resolver uses the fallback port, but `fairlead check` on other hosts queries it.
+        (dns_port, "udp", "DNS clients"),
+        (dns_port, "tcp", "DNS clients"),
     ];
-    if dns_port == DNS_PORT {
-        ports.extend([(DNS_PORT, "udp", "DNS clients"), (DNS_PORT, "tcp", "DNS clients")]);
-    }
     let (mut openings, mut findings) = (Vec::new(), Vec::new());
     for (port, protocol, clients) in ports {
         let packet = new_connection(address, port, protocol);
