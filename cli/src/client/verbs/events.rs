@@ -28,7 +28,7 @@ pub struct EventsArgs {
     /// Show only these event types, comma-separated: Normal, Warning
     #[arg(long, value_delimiter = ',')]
     types: Vec<String>,
-    /// Show events in all namespaces, and those of cluster-scoped objects
+    /// Show events in all namespaces; those of cluster-scoped objects are in default
     #[arg(short = 'A', long)]
     all_namespaces: bool,
     /// After listing the events, keep printing new ones

@@ -69,7 +69,7 @@ pub struct EnableArgs {
     /// Prefix length of each new node's IPv4 range, from 16 to 28 [default: 24]
     #[arg(long, value_name = "LENGTH")]
     pub node_prefix: Option<u32>,
-    /// MTU of the paths between the hosts; 0 uses those of the nodes' interfaces [default: 0]
+    /// MTU of the paths between the hosts, from 1360 to 65535; 0 uses those of the nodes' interfaces [default: 0]
     #[arg(long, value_name = "BYTES")]
     pub mtu: Option<u32>,
 }
