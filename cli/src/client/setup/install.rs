@@ -359,9 +359,6 @@ fn configure(daemon: &Daemon, record: &Record, plan: &Plan, settings: fn(&Plan) 
 }
 
 async fn start_daemon(daemon: &Daemon, token: Option<&JoinToken>, must_restart: bool) -> anyhow::Result<()> {
-    if must_restart {
-        units::stop(daemon.unit)?;
-    }
     if let Some(token) = token {
         // A daemon reads its token only when it starts.
         units::stop(daemon.unit)?;
@@ -370,7 +367,7 @@ async fn start_daemon(daemon: &Daemon, token: Option<&JoinToken>, must_restart: 
         files::replace_with(Path::new(daemon.token_file), text.as_bytes(), 0o640, Some(group.gid.as_raw()))
             .with_context(|| format!("failed to write {}", daemon.token_file))?;
     }
-    units::start(daemon.unit).await
+    if must_restart { units::restart(daemon.unit).await } else { units::start(daemon.unit).await }
 }
 
 /// Repeats `attempt` until it returns a value. It fails at once if the unit does.

@@ -19,22 +19,48 @@ pub fn prepare() -> anyhow::Result<()> {
 
 /// Enables and starts a unit, and waits until it is ready. The error has the end of its log.
 pub async fn start(name: &str) -> anyhow::Result<()> {
-    let deadline = Instant::now() + START_TIMEOUT;
     // The failure of an earlier start, such as one at boot, must not be taken for that of this one.
     if !Unit::read(name)?.has("ActiveState=active") {
         stop(name)?;
     }
-    // With --force, a link to the unit file of an earlier version is replaced.
-    systemctl(&["enable", "--no-reload", "--force", name])?;
+    enable(name)?;
     // The units restart forever, and a blocking start would wait for that.
     systemctl(&["start", "--no-block", name])?;
+    wait_until_ready(name, None).await
+}
+
+/// Like [`start`], but a unit that is running starts again.
+///
+/// That takes one job of systemd, not a stop and a start. An agent that is being restarted keeps its LoadBalancer
+/// addresses, whereas one that is being stopped hands them to other nodes.
+pub async fn restart(name: &str) -> anyhow::Result<()> {
+    let running = Unit::read(name)?;
+    if !running.has("ActiveState=active") {
+        return start(name).await;
+    }
+    enable(name)?;
+    systemctl(&["restart", "--no-block", name])?;
+    wait_until_ready(name, running.invocation()).await
+}
+
+fn enable(name: &str) -> anyhow::Result<()> {
+    // With --force, a link to the unit file of an earlier version is replaced.
+    systemctl(&["enable", "--no-reload", "--force", name]).map(drop)
+}
+
+/// Waits until a unit is ready. The state of `ending_invocation`, the run that a restart replaces, does not count.
+async fn wait_until_ready(name: &str, ending_invocation: Option<&str>) -> anyhow::Result<()> {
+    let deadline = Instant::now() + START_TIMEOUT;
     loop {
         let unit = Unit::read(name)?;
-        if unit.has("ActiveState=active") {
-            return Ok(());
+        let is_ending = ending_invocation.is_some() && unit.invocation() == ending_invocation;
+        if !is_ending {
+            if unit.has("ActiveState=active") {
+                return Ok(());
+            }
+            let has_failed = unit.has("ActiveState=failed") || unit.has("SubState=auto-restart");
+            anyhow::ensure!(!has_failed, "{name} failed to start{}", log_tail(name));
         }
-        let has_failed = unit.has("ActiveState=failed") || unit.has("SubState=auto-restart");
-        anyhow::ensure!(!has_failed, "{name} failed to start{}", log_tail(name));
         anyhow::ensure!(Instant::now() < deadline, "{name} did not become ready{}", log_tail(name));
         sleep(POLL_INTERVAL).await;
     }
