@@ -28,7 +28,7 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 pub fn choose() -> anyhow::Result<String> {
     let own = std::env::current_exe().context("failed to find this program")?;
     let is_in_place = PROGRAM_DIRECTORIES.iter().any(|directory| own.parent() == Some(Path::new(directory)));
-    let has_packaged_units = files::is_present(format!("/usr/lib/systemd/system/{}", AGENT.unit));
+    let has_packaged_units = files::is_present(packaged_agent_unit());
     let path = if has_packaged_units {
         PACKAGED_PROGRAM.to_owned()
     } else if is_in_place && own.ends_with("fairlead") && is_safe(&own) {
@@ -77,8 +77,8 @@ fn outdated_files(record: &Record) -> Vec<(String, String)> {
     let mut outdated = Vec::new();
     for (name, text) in UNIT_FILES {
         let (path, packaged_path) = (format!("/etc/{name}"), format!("/usr/lib/{name}"));
-        // Up to 0.3.0, a lone binary used the package's places. The files in /etc override those.
-        let is_provided = files::is_present(&packaged_path) && !record.created.contains(&packaged_path);
+        // The files in /etc override those that an earlier set-up has left in the package's places.
+        let is_provided = files::is_present(&packaged_path) && !owns_packaged_places(record);
         let wanted = format!("{HEADER}{}", text.replace(PACKAGED_PROGRAM, record.program()));
         let is_outdated = match read_own(&path) {
             Some(text) => text != wanted,
@@ -89,6 +89,17 @@ fn outdated_files(record: &Record) -> Vec<(String, String)> {
         }
     }
     outdated
+}
+
+/// Returns whether the unit files below `/usr/lib` belong to the set-up. A lone binary put them there up to 0.3.0.
+///
+/// The record lists only the files of that release. The install script adds those of later releases beside them.
+fn owns_packaged_places(record: &Record) -> bool {
+    record.created.contains(&packaged_agent_unit())
+}
+
+fn packaged_agent_unit() -> String {
+    format!("/usr/lib/systemd/system/{}", AGENT.unit)
 }
 
 /// Returns the text of a file that the set-up has written.
@@ -128,11 +139,18 @@ pub fn restore_label(record: &Record) {
 
 /// Returns the files that the set-up has installed, and that no package has taken over.
 pub fn installed_files(record: &Record) -> Vec<String> {
-    let is_packaged = is_packaged();
     let local = UNIT_FILES.iter().map(|(name, _)| format!("/etc/{name}"));
     let is_ours = |path: &String| read_own(path).is_some() || files::is_present(files::temporary_path(Path::new(path)));
-    let recorded = UNIT_FILES.iter().map(|(name, _)| format!("/usr/lib/{name}")).chain([record.program().to_owned()]);
-    let is_taken_over = |path: &str| is_packaged && !path.starts_with("/usr/local/");
-    let is_still_ours = |path: &String| record.created.contains(path) && !is_taken_over(path);
-    local.filter(is_ours).chain(recorded.filter(is_still_ours)).collect()
+    let mut installed: Vec<String> = local.filter(is_ours).collect();
+
+    let is_packaged = is_packaged();
+    if owns_packaged_places(record) && !is_packaged {
+        installed.extend(UNIT_FILES.iter().map(|(name, _)| format!("/usr/lib/{name}")));
+    }
+    let program = record.program();
+    let is_taken_over = is_packaged && !program.starts_with("/usr/local/");
+    if record.created.contains(program) && !is_taken_over {
+        installed.push(program.to_owned());
+    }
+    installed
 }
