@@ -2,12 +2,13 @@
 # Packs a built binary, the systemd units and the manual into a release tarball with a checksum file, and prints its
 # path. The same binary and sources give the same bytes.
 # Usage: tarball.sh PROGRAM OUTPUT-DIRECTORY
+# DEVELOPMENT=1, for tests: accepts a program that loads RocksDB from elsewhere.
 set -euo pipefail
 usage="usage: tarball.sh PROGRAM OUTPUT-DIRECTORY"
 program=$(realpath -m "${1:?$usage}") output=$(realpath -m "${2:?$usage}")
 cd "$(dirname "$0")/../.."
 [ -x "$program" ] || { echo "tarball.sh: $program does not exist: run 'make build'" >&2; exit 1; }
-deploy/build/check-portable.sh "$program"
+[ -n "${DEVELOPMENT:-}" ] || deploy/build/check-portable.sh "$program"
 # shellcheck source=program.sh
 . deploy/build/program.sh
 version=$(run_program --version)

@@ -1,6 +1,6 @@
 # shellcheck shell=bash disable=SC2154,SC2034 # deploy.sh and the files that it sources set hosts, run and three, and read roles
 # Sourced by deploy.sh: a cluster that the latest release has set up with `init` and `join` gets this version's package,
-# host by host, while clients use it.
+# host by host, while clients use it. A host that runs that release without a package gets this version's tarball.
 
 # Packs the released program with its own units, settings and maintainer scripts.
 build_released_package() {
@@ -12,6 +12,20 @@ build_released_package() {
   # A development build loads the copy of RocksDB that phase_up has put there.
   patchelf --add-rpath /opt/rocksdb "$tree/fairlead"
   mv "$(DEVELOPMENT=1 "$tree/deploy/build/deb.sh" "$tree/fairlead" "$run")" "$run/released.deb"
+}
+
+# The install script adds units that the released `init` has not recorded, and `leave` must remove them too.
+upgrade_lone_binary() {
+  local host=$1 tarball
+  tarball=$(DEVELOPMENT=1 ../build/tarball.sh "$run/fairlead" "$run/release")
+  mv "$tarball.sha256" "$run/release/SHA256SUMS"
+  cp ../install.sh "$run/release"
+  cp "$run/released/fairlead" "$run/release/released"
+  tar -c -C "$run" release | on "$host" tar -x -C /root
+  succeeds "$host" '/root/release/released init --skip-checks'
+  succeeds "$host" 'sh /root/release/install.sh /root/release && systemctl restart fairlead-server fairlead-agent'
+  succeeds "$host" 'fairlead leave --force && rm -r /root/release'
+  succeeds "$host" '! find /etc /usr/bin /usr/lib -name "fairlead*" | grep .'
 }
 
 create_released_cluster() {
@@ -26,6 +40,9 @@ create_released_cluster() {
   join_as flh2 server
   join_as flh3 server
   for host in $three; do expose_hello "$host"; done
+  succeeds flh1 "fairlead create addresspool lan --addresses 10.77.0.200-10.77.0.210 &&
+    fairlead patch service hello -p '{\"spec\": {\"type\": \"LoadBalancer\"}}' &&
+    fairlead wait service/hello --for=condition=AddressAnnounced"
 }
 
 # Each host asks the Service by name, ten times a second and for at most ten minutes.
@@ -48,15 +65,21 @@ service_identities() {
   on flh1 fairlead get services -A -o json | jq -c '.items[] | [.metadata.uid, .spec.clusterIPs, .spec.ports]'
 }
 
+address_moves() { on flh1 fairlead get events -A -o json | jq -r '.items[] | select(.reason == "AddressMoved") | .message'; }
+
 saves_backups() { [ -n "$(on "$1" ls /var/lib/fairlead/backups 2> /dev/null)" ]; }
 
 # Needs phase_dhcp.
 phase_release_upgrade() {
   local host before
-  step "a cluster of the latest release"
+  step "a lone binary of the latest release"
   [ -x "$released" ] || fail "set RELEASED to the program of the latest release"
   build_packages
   build_released_package
+  upgrade_lone_binary flh3
+  held "the install script upgrades it, and leave removes every unit"
+
+  step "a cluster of the latest release"
   create_released_cluster
   expect_working_cluster
   before=$(service_identities)
@@ -74,8 +97,9 @@ phase_release_upgrade() {
   stop_clients
   ! grep -v passed "$run/requests" || fail "requests failed during the upgrade"
   [ "$(service_identities)" = "$before" ] || fail "the Services have changed"
+  [ -z "$(address_moves)" ] || fail "the LoadBalancer address has moved: $(address_moves)"
   for host in $three; do within 90 "$host saves no backup" saves_backups "$host"; done
-  held "all $(wc -l < "$run/requests") requests passed, and the servers save backups"
+  held "all $(wc -l < "$run/requests") requests passed, the address stayed, and the servers save backups"
 
   event_reboot flh1
   expect_working_cluster
