@@ -326,9 +326,12 @@ async fn agent_repairs_drift_by_polling() {
     stream.send_delta(crate::common::full_delta(3, &[web(&PODS)])).await;
     assert_eq!(stream.next_applied().await, 3);
     let intact = dump(&net, "nft");
+    // The agent can repair the damage before the test has seen it. Each command fails or does damage, unless it flushes
+    // an empty chain.
+    let services = sh(&format!("ip netns exec {} iptables -t nat -S KUBE-SERVICES", net.name("node")));
+    assert!(services.contains("-A KUBE-SERVICES"), "{services}");
     for tampering in ["-t nat -F KUBE-SERVICES", "-t nat -D PREROUTING 1", "-t nat -N KUBE-SEP-AAAAAAAAAAAAAAAA"] {
         sh(&format!("ip netns exec {} iptables {tampering}", net.name("node")));
-        assert_ne!(dump(&net, "nft"), intact, "{tampering}");
         // On an idle machine, this takes one polling interval plus one read.
         assert_within(tampering, Duration::from_secs(8), || dump(&net, "nft") == intact).await;
     }

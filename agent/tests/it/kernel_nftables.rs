@@ -181,11 +181,15 @@ async fn agent_repairs_drift_within_two_seconds() {
     let list_table = || sh(&format!("ip netns exec {node} nft list table ip fairlead"));
     let intact = list_table();
     // Unlike `list_table`, this tolerates a missing table.
-    let current_entries = || {
-        let arguments = ["netns", "exec", &node, "nft", "list", "table", "ip", "fairlead"];
+    let entries_in = |namespace: &str| {
+        let arguments = ["netns", "exec", namespace, "nft", "list", "table", "ip", "fairlead"];
         let output = std::process::Command::new("ip").args(arguments).output().unwrap();
         sorted(&String::from_utf8_lossy(&output.stdout))
     };
+    // The agent can repair its table before the test has listed it. So a copy shows that each command does damage.
+    let without_agent = net.name("pod1");
+    let copy = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(copy.path(), format!("flush ruleset\n{intact}\n")).unwrap();
     for tampering in [
         "flush chain ip fairlead services",
         "flush map ip fairlead frontends",
@@ -195,10 +199,15 @@ async fn agent_repairs_drift_within_two_seconds() {
         "add rule ip fairlead services drop",
         "add chain ip fairlead stray",
     ] {
+        sh(&format!("ip netns exec {without_agent} nft -f {}", copy.path().display()));
+        let undamaged = entries_in(&without_agent);
+        sh(&format!("ip netns exec {without_agent} nft {tampering}"));
+        assert_ne!(entries_in(&without_agent), undamaged, "{tampering}");
+
         sh(&format!("ip netns exec {node} nft {tampering}"));
-        assert_ne!(current_entries(), sorted(&intact), "{tampering}");
-        assert_within(tampering, Duration::from_secs(2), || current_entries() == sorted(&intact)).await;
+        assert_within(tampering, Duration::from_secs(2), || entries_in(&node) == sorted(&intact)).await;
     }
+    sh(&format!("ip netns exec {without_agent} nft flush ruleset"));
     assert_eq!(net.count_responses("out", "10.96.0.10:80", 20).len(), 2);
     agent.stop().await;
     assert_eq!(sorted(&list_table()), sorted(&intact), "the rules must outlive the agent");
