@@ -59,10 +59,22 @@ test_install_script() {
 
 # Continues on the host that test_install_script has set up.
 test_package_over_binary() {
-  echo "package.sh: the package replaces a lone binary"
+  echo "package.sh: the RPM replaces a lone binary"
   expect "/usr becomes writable" inside mount -o remount,bind,rw /usr
+  install_over_binary rpm --install --nodeps /root/new.rpm
+  expect "it is removed" inside rpm --erase fairlead
+
+  echo "package.sh: the Debian package replaces a lone binary"
+  inside rm -rf /var/lib/fairlead /etc/fairlead
+  expect "the lone binary creates a new cluster" inside /usr/local/bin/fairlead init --address "$host" --skip-checks
+  install_over_binary dpkg -i /root/new.deb
+}
+
+# Runs a command that installs a package, and checks that the package's units have replaced those of the lone binary.
+install_over_binary() {
+  expect "the lone binary has its own units" inside test -f /etc/systemd/system/fairlead-agent.service
   expect "the optional units are enabled" inside systemctl enable fairlead-podman.socket fairlead-address-hook.service
-  expect "it installs" inside dpkg -i /root/new.deb
+  expect "it installs" inside "$@"
   local link
   for link in multi-user.target.wants/fairlead-{server,agent}.service \
     fairlead-agent.service.wants/fairlead-{podman.socket,address-hook.service}; do
