@@ -80,19 +80,24 @@ fn scheduled_backups_are_created_and_pruned() {
         snapshots
     };
     let mut seen = std::collections::BTreeSet::new();
-    let newest = eventually("four distinct backups", || {
+    eventually("four distinct backups", || {
         cluster.ok(&["apply", "-f", "-"], &service(&format!("web-{}", seen.len())));
         seen.extend(list_backups());
         std::thread::sleep(std::time::Duration::from_millis(400));
         assert!(list_backups().len() <= 3, "at most one extra backup may exist before the oldest is deleted");
-        (seen.len() >= 4).then(|| list_backups().pop().unwrap())
+        (seen.len() >= 4).then_some(())
     });
+    // The server may prune any backup while the test reads it.
+    let newest = cluster.dir.path().join("newest.snapshot");
+    eventually("a link to the newest backup", || std::fs::hard_link(list_backups().pop()?, &newest).ok());
     assert_eq!(std::fs::metadata(&newest).unwrap().permissions().mode() & 0o777, 0o600);
     let stdout = cluster.ok(&["snapshot", "status", newest.to_str().unwrap()], "");
     assert!(stdout.contains(" services") && stdout.contains("state digest"), "{stdout}");
-    // An unwritable backup directory raises an alarm.
-    std::fs::remove_dir_all(&backup_dir).unwrap();
-    std::fs::write(&backup_dir, "in the way").unwrap();
+    // An unwritable backup directory raises an alarm. The server may refill or recreate it between the two steps.
+    eventually("a file replaces the directory", || {
+        std::fs::remove_dir_all(&backup_dir).ok()?;
+        std::fs::write(&backup_dir, "in the way").ok()
+    });
     eventually("an alarm", || {
         let alarms = alarms(&cluster);
         alarms.iter().any(|alarm| alarm.contains("n1: failed to write a backup to")).then_some(())
