@@ -187,7 +187,7 @@ jepsen-smoke: ## run three fault-injection scenarios with a fixed seed and the d
 	@$(PREPARE) build run jepsen
 	@deploy/build/jepsen.sh dev smoke
 
-lint: ## run rustfmt, script linters, clippy, licence checks and ansible-lint
+lint: ## run rustfmt, script linters, clippy, licence checks and ansible-lint (SHORT=1 does not check that crates build alone)
 	@$(PREPARE) build lint
 	@deploy/build/rocksdb.sh
 	@$(MAKE) --no-print-directory --jobs=2 --output-sync lint-rust lint-other
@@ -195,7 +195,9 @@ lint: ## run rustfmt, script linters, clippy, licence checks and ansible-lint
 # Clippy checks one crate after another, which leaves a CPU for the other linters.
 lint-rust:
 	@MAKEFLAGS= $(STAGE) clippy cargo clippy --workspace --all-targets --locked -- -D warnings --cfg without_compat
+ifndef SHORT
 	@MAKEFLAGS= $(STAGE) "crates without RocksDB" cargo check --all-targets --locked $(addprefix --package fairlead-,$(STANDALONE))
+endif
 
 lint-other:
 	@$(STAGE) rustfmt cargo fmt --all --check
