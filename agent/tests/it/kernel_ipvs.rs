@@ -536,7 +536,8 @@ async fn check_mode_switch() {
     })
     .await;
     assert_eq!(run_on_node(&net, "ipvsadm -Sn"), "");
-    assert!(!kernel(&net).is_installed());
+    // The device goes last, and `dump` does not list it.
+    assert_within("the IPVS device is removed", Duration::from_secs(60), || !kernel(&net).is_installed()).await;
     agent.stop().await;
 }
 

@@ -133,10 +133,15 @@ fn assert_stop_keeps_and_cleanup_removes_rules(host: &Host, mode: &str) {
     eventually("the node is registered", || {
         text(&host.run_client(&["get", "nodes", "-o", "wide"], "").stdout).contains(mode).then_some(())
     });
-    let applied = eventually("the rules are programmed", || {
+    eventually("the rules are programmed", || {
         let output = host.run_client(&["apply", "--wait=programmed", "--timeout=20s", "-f", "-"], &service("web"));
-        output.status.success().then(|| host.dump())
+        output.status.success().then_some(())
     });
+    // These tables are not part of the data plane, so the agent's acknowledgement does not wait for them.
+    for name in ["fairlead-probes", "fairlead-outlier"] {
+        eventually(name, || host.dump().iter().any(|line| line.to_lowercase().contains(name)).then_some(()));
+    }
+    let applied = host.dump();
     assert_ne!(applied, before, "{}", agent.output());
     for name in ["lo:fairlead", "fairlead-dns"] {
         assert!(applied.iter().any(|line| line.to_lowercase().contains(name)), "{name} is missing: {applied:#?}");

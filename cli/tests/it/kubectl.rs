@@ -233,8 +233,6 @@ impl Session {
             command.args(["-c", &line]).env("KUBECONFIG", &self.kubeconfig).stdin(Stdio::null());
             let child = command.stdout(file.try_clone().unwrap()).stderr(file).spawn().unwrap();
             self.background = Some((child, log));
-            // Give the command time to connect before the next step runs.
-            std::thread::sleep(Duration::from_millis(1_500));
             return;
         }
         let output = self.command(step).output().unwrap();
@@ -276,6 +274,14 @@ impl Session {
     }
 }
 
+/// Returns whether the server has an open watch. The gauge appears with the first one.
+fn has_open_watch(cluster: &Cluster) -> bool {
+    let url = format!("http://{}/metrics", cluster.metrics(0));
+    let metrics = text(&run(Command::new("curl").args(["-s", "--noproxy", "*", url.as_str()]), "").stdout);
+    let count = metrics.lines().find_map(|line| line.strip_prefix("fairlead_watch_watchers "));
+    count.is_some_and(|count| count.parse::<f64>().unwrap() > 0.0)
+}
+
 fn run_session(client: &'static str) {
     let dir = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/kubectl");
     let steps = parse_steps(&std::fs::read_to_string(dir.join("session.txt")).unwrap());
@@ -292,8 +298,13 @@ fn run_session(client: &'static str) {
     for step in steps.iter().filter(|step| step.only_client.as_deref().is_none_or(|only_client| only_client == client))
     {
         let started = Instant::now();
+        if step.background {
+            eventually("earlier watches have ended", || (!has_open_watch(&cluster)).then_some(()));
+        }
         session.run_step(step);
         if step.background {
+            // Every background command watches, and must see the changes that the next steps make.
+            eventually(&format!("the watch of `{}`", step.arguments), || has_open_watch(&cluster).then_some(()));
             background_arguments.clone_from(&step.arguments);
         }
         let row = table_row(if step.stop { &background_arguments } else { &step.arguments });

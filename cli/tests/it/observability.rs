@@ -271,19 +271,6 @@ fn prometheus_scrapes_cluster_and_evaluates_every_expression() {
     }
     let enough_samples_query = r#"min(count_over_time(fairlead_dns_reply_seconds_count{role="server"}[1m])) > 2"#;
     eventually("enough samples are scraped", || query_value(enough_samples_query));
-    let mut empty_panels = Vec::new();
-    for (name, (title, expression)) in
-        DASHBOARDS.iter().flat_map(|name| panel_expressions(name).into_iter().map(move |panel| (name, panel)))
-    {
-        let response = prometheus.query_api("query", &expand_variables(&expression)).unwrap();
-        assert!(
-            response["status"] == "success" && response["warnings"].is_null(),
-            "{name}, {title}: {expression}\n{response}"
-        );
-        if is_empty_result(&response["data"]["result"]) {
-            empty_panels.push(title);
-        }
-    }
     // These panels show conditions that do not occur in this test.
     let expected_empty = [
         "Active alarms",
@@ -311,11 +298,20 @@ fn prometheus_scrapes_cluster_and_evaluates_every_expression() {
         "Failed connections by endpoint",
         "Failed connections by node",
     ];
-    let unexpected: Vec<_> = empty_panels
-        .iter()
-        .filter(|title| !expected_empty.contains(&title.as_str()) && !title.starts_with("Kubernetes API"))
-        .collect();
-    assert!(unexpected.is_empty(), "panels without data: {unexpected:?}");
+    for (name, (title, expression)) in
+        DASHBOARDS.iter().flat_map(|name| panel_expressions(name).into_iter().map(move |panel| (name, panel)))
+    {
+        let may_be_empty = expected_empty.contains(&title.as_str()) || title.starts_with("Kubernetes API");
+        // The agent's series, and those that the first write creates, can be younger than the servers' DNS series.
+        eventually(&format!("data in {name}, {title}: {expression}"), || {
+            let response = prometheus.query_api("query", &expand_variables(&expression)).unwrap();
+            assert!(
+                response["status"] == "success" && response["warnings"].is_null(),
+                "{name}, {title}: {expression}\n{response}"
+            );
+            (may_be_empty || !is_empty_result(&response["data"]["result"])).then_some(())
+        });
+    }
     let rules = eventually("all rules were evaluated", || {
         let response = prometheus.query_api("rules", "")?;
         let rules: Vec<Value> =
