@@ -312,7 +312,6 @@ async fn create_echo_service(args: &DevArgs, dataplane: &DevDataplane) -> anyhow
     let mut objects = ObjectsClient::connect(endpoint.clone()).await?;
     let mut cluster = ClusterClient::connect(endpoint).await?;
     let mut vip = None;
-    let mut revision = 0;
     if !args.empty {
         for manifest in echo_manifests(dataplane) {
             let input = Input { form: Some(input::Form::ManifestJson(manifest.to_string())) };
@@ -323,7 +322,6 @@ async fn create_echo_service(args: &DevArgs, dataplane: &DevDataplane) -> anyhow
                 response = retry(|| objects.clone().apply_once(request.clone())).await;
             }
             let response = response?;
-            revision = response.revision;
             if let Some(service) = response.object.as_ref().and_then(|object| object.as_service()) {
                 vip = service.spec.as_ref().map(|spec| spec.cluster_ip.clone());
             }
@@ -331,13 +329,13 @@ async fn create_echo_service(args: &DevArgs, dataplane: &DevDataplane) -> anyhow
     }
     let deadline = Instant::now() + Duration::from_secs(10);
     while Instant::now() < deadline {
-        let request = WaitProgrammedRequest { revision, timeout_ms: 10_000 };
-        let response = cluster.wait_programmed(request).await?.into_inner();
+        // Readiness is read first, so that the current revision, which 0 selects, includes it.
         let endpoint_ready = args.empty || endpoint_is_ready(&mut objects).await?;
+        let request = WaitProgrammedRequest { revision: 0, timeout_ms: 10_000 };
+        let response = cluster.wait_programmed(request).await?.into_inner();
         if response.programmed && response.nodes > 0 && endpoint_ready {
             return Ok(vip);
         }
-        revision = 0;
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
     anyhow::bail!("the echo Service was not programmed within 10 s; run `fairlead status` for details")
