@@ -17,6 +17,7 @@ mod missing;
 pub mod nodes;
 pub mod pods;
 mod replicas;
+mod scheduler;
 
 pub use facts::ServiceFacts;
 
@@ -58,6 +59,9 @@ pub fn diagnose_service(facts: &ServiceFacts) -> Diagnosis {
     }
     if !checks.spec.is_external_name() {
         findings.extend(check_dataplanes(facts, facts.revision()));
+        if !checks.spec.is_headless() {
+            findings.extend(scheduler::check_scheduler(service, &facts.nodes));
+        }
         findings.extend(check_traffic(facts));
         findings.extend(clients::check_clients(facts));
     }

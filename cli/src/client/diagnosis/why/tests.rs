@@ -521,3 +521,27 @@ fn names_the_pod_that_holds_the_address() {
     let findings = check_backends(&ServiceFacts { service, pods: vec![blocked.into()], ..ServiceFacts::default() });
     assert_eq!(findings[0].details, ["pod a: PodIPConflict: also that of pod team/b"]);
 }
+
+#[test]
+fn names_the_nodes_that_ignore_the_scheduler() {
+    let notes = |scheduler: &str, modes: [&str; 2]| {
+        let mut facts = healthy_facts();
+        let metadata = facts.service.as_mut().unwrap().metadata.as_mut().unwrap();
+        metadata.annotations.insert("fairlead.io/scheduler".into(), scheduler.into());
+        for (node, mode) in facts.nodes.iter_mut().zip(modes) {
+            node.mode = mode.into();
+        }
+        let texts = diagnose_service(&facts).findings.into_iter().map(|finding| finding.text);
+        texts.filter(|text| text.starts_with("scheduler")).collect::<Vec<_>>()
+    };
+    assert_eq!(
+        notes("lc", ["nftables", "iptables"]),
+        ["scheduler lc needs IPVS mode, so connections are balanced at random on n1, n2"]
+    );
+    assert_eq!(
+        notes("mh", ["nftables", "iptables"]),
+        ["scheduler mh needs IPVS or nftables mode, so connections are balanced at random on n2"]
+    );
+    assert!(notes("mh", ["nftables", "ipvs"]).is_empty());
+    assert!(notes("lc", ["ipvs", ""]).is_empty());
+}
