@@ -54,6 +54,7 @@ pub(super) fn through_node(node: &str, probes: &[&Probe]) -> Option<Finding> {
     let text = format!("test connections through node {node} fail");
     let mut details = lines(probes);
     details.push(format!("if a trace reaches an endpoint, look at the firewalls, routes and links of {node}"));
+    details.push("a NetworkPolicy that the trace names is not the cause: test connections are exempt".to_owned());
     let hint = format!("fairlead trace {sender} {}/tcp --node {node}", result.address);
     Some(Finding::wrong(text, hint).with_details(details).with_topic(topic::TRAFFIC))
 }

@@ -92,6 +92,10 @@ fn any_failed_connection_fails_why_and_check() {
     let failure = &world.why()[0];
     assert_eq!(failure.details[0], "from n2 through n1 to NodePort 192.0.2.1:30080 of shop/web: the cause");
     assert_eq!(failure.hint, "fairlead trace n2 192.0.2.1:30080/tcp --node n1");
+    assert!(
+        failure.details.iter().any(|line| line.contains("NetworkPolicy")),
+        "a trace obeys policies, and probes do not"
+    );
 }
 
 #[test]
