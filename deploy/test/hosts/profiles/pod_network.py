@@ -189,7 +189,9 @@ def restarts(case):
     case.cluster.cli("network", "disable")
     case.eventually("disabling leaves only the guard", lambda: set(leftovers(case)) ^ {"table inet fairlead-pods"})
     case.expect_traffic("a network that is left", flows("a stranger", case.lan, pods.hosts["web"].ip, CONTAINER_PORT))
-    case.cluster.cli("network", "enable")
+    has_warned = "not ready on every node" in case.cluster.cli("network", "enable").output
+    status = case.cluster.cli("network", "status", check=False)
+    case.expect("enable waits for the nodes, or warns", [] if has_warned or status.returncode == 0 else [status.output])
     pods.expect_working("enabled again")
 
     case.cluster.program_a_change()

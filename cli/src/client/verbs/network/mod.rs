@@ -19,6 +19,11 @@ use fairlead_proto::v1::{
 };
 use fairlead_server::machine::ranges::Cidrs;
 use serde_json::{Value, json};
+use std::time::Duration;
+
+/// Maximum time that `enable` waits for the nodes. Healthy ones set the network up and probe it in about two seconds.
+const SETUP_WAIT: Duration = Duration::from_secs(5);
+const SETUP_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 type Client = NetworkClient<InterceptedChannel>;
 
@@ -86,6 +91,9 @@ pub async fn run(global: &GlobalOptions, verb: NetworkVerb) -> Result<(), Failur
             let outcome = if after == before { "unchanged" } else { "enabled" };
             print(&format!("pod network {outcome}: {}\n", describe(&after.unwrap_or_default())))?;
             if before.is_none_or(|before| !before.enabled) {
+                if !wait_for_nodes(&servers()?).await {
+                    eprintln!("Warning: the pod network is not ready on every node yet; see `fairlead network status`");
+                }
                 eprintln!("Next, run `fairlead network create` on each host that has containers.");
             }
             Ok(())
@@ -108,9 +116,24 @@ pub async fn run(global: &GlobalOptions, verb: NetworkVerb) -> Result<(), Failur
         NetworkVerb::Status { output } => {
             let status = status(&servers()?).await?;
             print(&output.render_with(|| render_table(&status), || to_json(&status))?)?;
-            if status.nodes.iter().any(|node| !node.problem.is_empty()) { Err(Failure::Silent) } else { Ok(()) }
+            if is_healthy(&status) { Ok(()) } else { Err(Failure::Silent) }
         }
     }
+}
+
+fn is_healthy(status: &PodNetworkStatus) -> bool {
+    status.nodes.iter().all(|node| node.problem.is_empty())
+}
+
+/// Returns whether every node reports a working network within [`SETUP_WAIT`].
+async fn wait_for_nodes(servers: &ServerPool) -> bool {
+    let all_healthy = async {
+        // The network is enabled by now, so a failed read must not fail the command.
+        while !status(servers).await.is_ok_and(|status| is_healthy(&status)) {
+            tokio::time::sleep(SETUP_POLL_INTERVAL).await;
+        }
+    };
+    tokio::time::timeout(SETUP_WAIT, all_healthy).await.is_ok()
 }
 
 /// Returns the network's settings and nodes.
