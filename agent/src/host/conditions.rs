@@ -36,6 +36,8 @@ pub(crate) const ADDRESSES_ATTACHED: &str = "AddressesAttached";
 pub(crate) const CONTAINERS_DISCOVERED: &str = "ContainersDiscovered";
 /// The type of the condition of a container whose name hides a Service.
 pub(crate) const SERVICE_NAMES_VISIBLE: &str = "ServiceNamesVisible";
+/// The type of the condition of a conntrack table that is nearly full.
+pub(super) const CONNTRACK_TABLE_AVAILABLE: &str = "ConntrackTableAvailable";
 
 /// Whether the host has been examined. Some conditions do not count, because they are known before the first sync.
 #[must_use]
@@ -49,6 +51,7 @@ pub fn is_examined(report: &HostReport) -> bool {
         pod_network::CONDITION,
         CONTAINERS_DISCOVERED,
         SERVICE_NAMES_VISIBLE,
+        CONNTRACK_TABLE_AVAILABLE,
     ];
     report.conditions.iter().any(|condition| !early.contains(&&*condition.r#type))
 }

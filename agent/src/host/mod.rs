@@ -10,6 +10,7 @@
 
 mod bridges;
 pub mod conditions;
+mod conntrack_table;
 mod controller;
 mod dns_address;
 pub mod facts;
@@ -165,6 +166,9 @@ impl Host {
         tasks.spawn_infallible("firewall", firewall.run(to_firewall.subscribe(), cancel.clone()));
 
         tasks.spawn_infallible("server names", names.run(cancel.clone()));
+
+        let report_conntrack = conntrack_table::report(options.namespace.clone(), reporter.clone(), cancel.clone());
+        tasks.spawn_infallible("conntrack table", report_conntrack);
 
         let (to_node_ip, node_ip) = channel::channel(node_ip);
         let report = reporter.subscribe();

@@ -2,6 +2,7 @@
 
 from deploy.test.hosts.profiles import (  # noqa: F401
     clients,
+    conntrack_table,
     containers,
     counters,
     firewalls,

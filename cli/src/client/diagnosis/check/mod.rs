@@ -77,6 +77,7 @@ topics! {
     AGENT_RESPONSIVE = "agentresponsive",
     BRIDGES_FORWARD_SERVICES = "bridgesforwardservices",
     CONNTRACK_LIBERAL = "conntrackliberal",
+    CONNTRACK_TABLE_AVAILABLE = "conntracktableavailable",
     CONTAINER_HAIRPIN_ENABLED = "containerhairpinenabled",
     CONTAINERS_DISCOVERED = "containersdiscovered",
     ECHO_REQUESTS_ANSWERED = "echorequestsanswered",
