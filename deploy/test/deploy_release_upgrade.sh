@@ -1,6 +1,7 @@
 # shellcheck shell=bash disable=SC2154,SC2034 # deploy.sh and the files that it sources set hosts, run and three, and read roles
 # Sourced by deploy.sh: a cluster that the latest release has set up with `init` and `join` gets this version's package,
-# host by host, while clients use it. A host that runs that release without a package gets this version's tarball.
+# host by host, while clients use it, and then goes back. A host that runs that release without a package gets this version's
+# tarball.
 
 # Packs the released program with its own units, settings and maintainer scripts.
 build_released_package() {
@@ -69,6 +70,34 @@ address_moves() { on flh1 fairlead get events -A -o json | jq -r '.items[] | sel
 
 saves_backups() { [ -n "$(on "$1" ls /var/lib/fairlead/backups 2> /dev/null)" ]; }
 
+upgrade_packages() {
+  local host
+  for host in $three; do
+    succeeds "$host" 'DEBIAN_FRONTEND=noninteractive apt-get install -y /root/current.deb < /dev/null'
+    expect_working_cluster
+  done
+}
+
+# Follows "Go back to an older release" in docs/operations.md, after the machine version has risen.
+go_back_to_release() {
+  local host members
+  members=$(for host in $three; do echo "$host=$($hosts address "$host"):7401"; done | paste -sd ,)
+  for host in $three; do succeeds "$host" "fairlead join --address $($hosts address "$host")"; done
+  for host in $three; do
+    succeeds "$host" 'systemctl stop fairlead-dns-standby fairlead-agent && fairlead agent cleanup'
+  done
+  for host in $three; do
+    succeeds "$host" 'systemctl stop fairlead-server && mkdir /root/newer && mv /var/lib/fairlead/server/* /root/newer'
+    succeeds "$host" 'dpkg --install /root/released.deb < /dev/null'
+    on "$host" 'cat > /root/before.snapshot' < "$run/before.snapshot"
+    succeeds "$host" "fairlead snapshot restore /root/before.snapshot --data-dir /var/lib/fairlead/server \
+      --name $host --initial-cluster $members"
+    succeeds "$host" "sed -i -E '/^(join|token-file|initial-cluster) /d' /etc/fairlead/server.toml &&
+      echo 'initial-cluster = \"$members\"' >> /etc/fairlead/server.toml"
+  done
+  for host in $three; do succeeds "$host" 'systemctl start --no-block fairlead-server fairlead-dns-standby fairlead-agent'; done
+}
+
 # Needs phase_dhcp.
 phase_release_upgrade() {
   local host before
@@ -86,11 +115,10 @@ phase_release_upgrade() {
   held "package $(dpkg-deb --field "$run/released.deb" Version)"
 
   step "its package upgrade under load"
+  succeeds flh1 'fairlead snapshot save /root/before.snapshot'
+  on flh1 cat /root/before.snapshot > "$run/before.snapshot"
   start_clients
-  for host in $three; do
-    succeeds "$host" 'DEBIAN_FRONTEND=noninteractive apt-get install -y /root/current.deb < /dev/null'
-    expect_working_cluster
-  done
+  upgrade_packages
   # The changelog asks for this.
   for host in $three; do succeeds "$host" 'fairlead join'; done
   expect_working_cluster
@@ -104,4 +132,23 @@ phase_release_upgrade() {
   event_reboot flh1
   expect_working_cluster
   held "the upgraded units work at boot"
+
+  step "the way back to the release"
+  go_back_to_release
+  expect_working_cluster
+  [ "$(service_identities)" = "$before" ] || fail "the Services have changed"
+  held "it runs on the snapshot from before the upgrade"
+
+  step "a reboot and a second upgrade"
+  # 0.3.0 starts too late for the client that event_reboot expects to succeed. On the other two hosts, it would also lose
+  # its names when the DHCP client rewrites resolv.conf.
+  $hosts shutdown flh1
+  $hosts boot flh1
+  expect_working_cluster
+  upgrade_packages
+  for host in $three; do
+    succeeds "$host" 'fairlead join --address auto && grep -q ^advertise-interface /etc/fairlead/server.toml'
+  done
+  expect_working_cluster
+  held "the release's units work at boot, and the cluster can be upgraded again"
 }
