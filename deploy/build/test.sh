@@ -23,6 +23,8 @@ if command -v cargo-nextest > /dev/null; then
     slow=$(grep -vE '^(#|$)' deploy/build/slow-tests.txt | paste -sd '|')
     tier="($tier) and not ($slow)"
     echo "test.sh: SHORT leaves out the tests in deploy/build/slow-tests.txt" >&2
+    # Each simulated cluster keeps a CPU busy for half a minute.
+    export SIMULATIONS=${SIMULATIONS:-2}
   fi
   # Without a selection, cargo would also build the examples, which only the benchmarks run.
   exec cargo-nextest nextest run --workspace --locked "${targets[@]:---tests}" -E "($tier) and (${FILTER:-all()})" "$@"

@@ -47,7 +47,7 @@ def expect_reserved(case, subnet):
     case.cluster.cli("delete", "service", *names)
 
 
-@profile("overlap-lan", "the LAN lies inside the Service range", short=("ipvs",))
+@profile("overlap-lan", "the LAN lies inside the Service range", short=("nftables",))
 def overlap_lan(case):
     case.build(lan=OVERLAPPING_LAN)
     expect_named_in_advance(case, [OVERLAPPING_LAN.cidr[4]])

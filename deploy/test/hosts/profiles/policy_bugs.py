@@ -21,7 +21,7 @@ DENY_ALL = [policy_manifest(f"{namespace}/deny", ingress=[], egress=[]) for name
 PROBE_HOP_LIMIT = 200
 
 
-@profile("policy-bugs", "ten recurring bugs of policy engines", short=("nftables",), excluded=NO_NFTABLES)
+@profile("policy-bugs", "ten recurring bugs of policy engines", excluded=NO_NFTABLES)
 def bugs(case):
     cluster = PolicyCluster(case, Docker, "--transport=vxlan")
     attempts = cluster.working_attempts()
