@@ -104,7 +104,8 @@ async fn slow_start_ramps_up_new_endpoint_nftables() {
     stream.send_welcome().await;
     let slow_start_service = |pods: &[usize]| {
         let mut item = service("slow", "10.96.0.79", &["dns:53/UDP"]);
-        item.annotations.insert(annotations::SLOW_START.into(), "5s".into());
+        // Long enough for a busy machine to list the rules twice during each step.
+        item.annotations.insert(annotations::SLOW_START.into(), "15s".into());
         let mut endpoints: Vec<Endpoint> = pods.iter().map(|pod| weighted_endpoint(*pod, 8_053, 1)).collect();
         endpoints.iter_mut().for_each(|endpoint| endpoint.weight = None);
         (item, endpoints)
@@ -125,7 +126,7 @@ async fn slow_start_ramps_up_new_endpoint_nftables() {
     assert_eq!(history, [(10, 1)], "the new endpoint must start at a tenth of its weight");
     let mut previous = (10, 1);
     while history.last() != Some(&(1, 1)) {
-        assert!(started.elapsed() < Duration::from_secs(15), "{history:?}");
+        assert!(started.elapsed() < Duration::from_secs(30), "{history:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
         let current = slots();
         // An update takes two transactions, so a state that only one listing shows may be an intermediate one.
@@ -134,7 +135,7 @@ async fn slow_start_ramps_up_new_endpoint_nftables() {
         }
     }
     let elapsed = started.elapsed();
-    assert!(elapsed > Duration::from_secs(4), "{elapsed:?}: {history:?}");
+    assert!(elapsed > Duration::from_secs(12), "{elapsed:?}: {history:?}");
     let share = |(old_slots, new_slots): &(usize, usize)| (new_slots * 1_000) / old_slots;
     assert!(history.windows(2).all(|pair| share(&pair[0]) < share(&pair[1])), "the share must only grow: {history:?}");
     assert!(history.len() >= 6, "the share must grow gradually: {history:?}");

@@ -13,7 +13,7 @@ use fairlead_proto::v1::NodeDelta;
 use fairlead_proto::view::NodeView;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -79,18 +79,24 @@ const NEVER: Duration = Duration::from_secs(3600);
 #[tokio::test(flavor = "multi_thread")]
 async fn coalesces_updates_and_acknowledges_after_programming() {
     let kernel = FakeKernel::default();
-    kernel.execute_ms.store(50, Ordering::Relaxed);
+    let batch_ms = 50;
+    kernel.execute_ms.store(batch_ms, Ordering::Relaxed);
     let mut fixture = Fixture::start(kernel, NEVER);
     fixture.apply_delta(&initial_delta());
+    fixture.wait_for(|progress| progress.applied == 1).await;
+    fixture.kernel.batches.lock().unwrap().clear();
+    let started = Instant::now();
     for from in 1..=20 {
         fixture.apply_delta(&add_endpoint(from));
         tokio::time::sleep(Duration::from_millis(2)).await;
         assert!(fixture.progress.borrow().applied <= from + 1);
     }
+    // Besides the batches that fit into this time, one may be running, and one more takes the remaining updates.
+    let most_batches = started.elapsed().as_millis() as usize / batch_ms as usize + 2;
     fixture.wait_for(|progress| progress.applied == 21).await;
     assert_eq!(fixture.remaining_ops(), []);
     let batches = fixture.kernel.batches.lock().unwrap().len();
-    assert!((2..=6).contains(&batches), "{batches}");
+    assert!((1..=most_batches).contains(&batches), "{batches} batches, expected at most {most_batches}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
