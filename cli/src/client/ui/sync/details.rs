@@ -14,7 +14,7 @@ use crate::client::ui::route::Page;
 use crate::client::ui::shared::now_ms;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{DataplaneRequest, Kind, NodeDataplane, ResolveQuery, RevisionsRequest};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -142,13 +142,9 @@ impl Link<'_> {
         let (time, started) = (now_ms(), Instant::now());
         let result = node_facts::inspect(&self.server, false).await;
         let inspection = result.ok().map(|(nodes, expected)| Inspection { time, nodes: by_node(nodes), expected });
+        let pause = inspection_pause(&self.shared.model().details, inspection.as_ref(), started.elapsed());
         self.shared.update(|model| model.details.inspection = inspection);
-        // The timeout of an agent that hangs says nothing about the work of the others.
-        let model = self.shared.model();
-        let has_hung_agent =
-            model.details.agents.iter().flat_map(BTreeMap::values).flatten().any(|it| it.answer.is_none());
-        let work = if has_hung_agent { Duration::ZERO } else { started.elapsed() };
-        (work * INSPECTION_PAUSE_FACTOR).clamp(QUERY_INTERVAL, MAX_INSPECTION_PAUSE)
+        pause
     }
 
     async fn test_sample(&self) -> Duration {
@@ -217,6 +213,23 @@ fn by_node(nodes: Vec<NodeDataplane>) -> BTreeMap<String, NodeDataplane> {
     nodes.into_iter().map(|node| (node.node.clone(), node)).collect()
 }
 
+/// Returns the pause after an inspection that took `duration`. `details` still holds the previous inspection.
+fn inspection_pause(details: &Details, inspection: Option<&Inspection>, duration: Duration) -> Duration {
+    // The timeout of an agent that hangs says nothing about the work of the others.
+    let has_hung_agent = details.agents.iter().flat_map(BTreeMap::values).flatten().any(|agent| agent.answer.is_none());
+    // The query for ejections can miss a short hang, so only a second timeout in a row counts as work.
+    let has_new_timeout = !timed_out_nodes(inspection).is_subset(&timed_out_nodes(details.inspection.as_ref()));
+    if has_hung_agent || has_new_timeout {
+        return QUERY_INTERVAL;
+    }
+    (duration * INSPECTION_PAUSE_FACTOR).clamp(QUERY_INTERVAL, MAX_INSPECTION_PAUSE)
+}
+
+fn timed_out_nodes(inspection: Option<&Inspection>) -> BTreeSet<&str> {
+    let nodes = inspection.into_iter().flat_map(|inspection| inspection.nodes.values());
+    nodes.filter(|node| node.answer.is_none()).map(|node| node.node.as_str()).collect()
+}
+
 /// Returns the nodes that can be inspected, once those are known.
 fn inspection_input(model: &Model) -> Option<Vec<String>> {
     model.details.agents.as_ref().map(|_| model.responding_agents())
@@ -252,4 +265,42 @@ fn lookup_input(model: &Model, namespace: &str, name: &str) -> Option<(u64, Vec<
     let endpoints_revision =
         endpoints.filter(|_| is_headless).and_then(|record| Some(record.metadata.as_ref()?.revision));
     Some((history_input(model, namespace, name).max(endpoints_revision)?, inspection_input(model)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const AGENT_TIMEOUT: Duration = Duration::from_secs(5);
+
+    fn agent(answered: bool) -> NodeDataplane {
+        NodeDataplane { node: "n1".into(), answer: answered.then(Default::default) }
+    }
+
+    fn inspection(answered: bool) -> Inspection {
+        Inspection { time: 0, nodes: by_node(vec![agent(answered)]), expected: None }
+    }
+
+    #[test]
+    fn slow_inspection_is_followed_by_a_long_pause() {
+        let pause = inspection_pause(&Details::default(), Some(&inspection(true)), Duration::from_secs(2));
+        assert_eq!(pause, Duration::from_secs(40));
+    }
+
+    #[test]
+    fn first_timeout_is_retried_soon() {
+        for previous in [None, Some(inspection(true))] {
+            let details = Details { inspection: previous, ..Details::default() };
+            assert_eq!(inspection_pause(&details, Some(&inspection(false)), AGENT_TIMEOUT), QUERY_INTERVAL);
+        }
+    }
+
+    #[test]
+    fn repeated_timeout_counts_as_work_unless_the_agent_hangs() {
+        for (reports_ejections, expected) in [(true, MAX_INSPECTION_PAUSE), (false, QUERY_INTERVAL)] {
+            let agents = BTreeMap::from([("n1".to_owned(), Some(agent(reports_ejections)))]);
+            let details = Details { agents: Some(agents), inspection: Some(inspection(false)), ..Details::default() };
+            assert_eq!(inspection_pause(&details, Some(&inspection(false)), AGENT_TIMEOUT), expected);
+        }
+    }
 }
