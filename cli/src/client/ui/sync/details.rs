@@ -14,7 +14,7 @@ use crate::client::ui::route::Page;
 use crate::client::ui::shared::now_ms;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{DataplaneRequest, Kind, NodeDataplane, ResolveQuery, RevisionsRequest};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
@@ -218,16 +218,15 @@ fn inspection_pause(details: &Details, inspection: Option<&Inspection>, duration
     // The timeout of an agent that hangs says nothing about the work of the others.
     let has_hung_agent = details.agents.iter().flat_map(BTreeMap::values).flatten().any(|agent| agent.answer.is_none());
     // The query for ejections can miss a short hang, so only a second timeout in a row counts as work.
-    let has_new_timeout = !timed_out_nodes(inspection).is_subset(&timed_out_nodes(details.inspection.as_ref()));
-    if has_hung_agent || has_new_timeout {
+    let is_first_timeout = has_timeout(inspection) && !has_timeout(details.inspection.as_ref());
+    if has_hung_agent || is_first_timeout {
         return QUERY_INTERVAL;
     }
     (duration * INSPECTION_PAUSE_FACTOR).clamp(QUERY_INTERVAL, MAX_INSPECTION_PAUSE)
 }
 
-fn timed_out_nodes(inspection: Option<&Inspection>) -> BTreeSet<&str> {
-    let nodes = inspection.into_iter().flat_map(|inspection| inspection.nodes.values());
-    nodes.filter(|node| node.answer.is_none()).map(|node| node.node.as_str()).collect()
+fn has_timeout(inspection: Option<&Inspection>) -> bool {
+    inspection.is_some_and(|inspection| inspection.nodes.values().any(|node| node.answer.is_none()))
 }
 
 /// Returns the nodes that can be inspected, once those are known.
@@ -293,6 +292,14 @@ mod tests {
             let details = Details { inspection: previous, ..Details::default() };
             assert_eq!(inspection_pause(&details, Some(&inspection(false)), AGENT_TIMEOUT), QUERY_INTERVAL);
         }
+    }
+
+    #[test]
+    fn timeouts_of_different_agents_count_as_work() {
+        let other = NodeDataplane { node: "n2".into(), answer: None };
+        let previous = Inspection { time: 0, nodes: by_node(vec![agent(true), other]), expected: None };
+        let details = Details { inspection: Some(previous), ..Details::default() };
+        assert_eq!(inspection_pause(&details, Some(&inspection(false)), AGENT_TIMEOUT), MAX_INSPECTION_PAUSE);
     }
 
     #[test]
