@@ -64,7 +64,8 @@ class Pod:
 
     @property
     def address(self) -> str:
-        return str(POD_RANGE[2 + self.number])
+        # The soak runs past the end of the range. Its pods need new addresses, or a leak per address would not show.
+        return str(POD_RANGE.network_address + 2 + self.number)
 
     def running(self) -> dict[str, object]:
         return {"phase": "Running", "podIP": self.address, "podIPs": [{"ip": self.address}], **readiness(True)}
