@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Compares the Rust API with that of each release in cli/tests/compatibility/releases.txt.
 # Usage: api.sh check       runs cargo-semver-checks, and fails on new exports that no other crate needs
-#        api.sh generate    rewrites jepsen/tests/released_api
+#        api.sh generate    adds the latest release to jepsen/tests/released_api
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 [[ ${1:-} =~ ^(check|generate)$ ]] || { echo "usage: api.sh check|generate" >&2; exit 2; }
@@ -32,6 +32,8 @@ document() {
 # With this tree's profiles, the releases share its dependencies.
 awk '/^\[/ { is = /^\[profile/ } is' Cargo.toml > "$work/profiles.toml"
 
+wanted=$(awk '$1 ~ /^[0-9]+\./ && $2 != "-"' cli/tests/compatibility/releases.txt)
+[ "$1" = check ] || wanted=$(tail -n 1 <<< "$wanted")
 releases=()
 while read -r version commit _; do
   directory=$cache/api/$(rustc --version | cut -d ' ' -f 2)/$version
@@ -43,7 +45,7 @@ while read -r version commit _; do
   git archive "$commit" | tar -x -m -C "$work/source"
   git show "$commit:Cargo.toml" | awk '/^\[/ { is = /^\[profile/ } !is' > "$work/source/Cargo.toml"
   document "$work/source" "$directory" < /dev/null
-done < <(awk '$1 ~ /^[0-9]+\./ && $2 != "-"' cli/tests/compatibility/releases.txt)
+done <<< "$wanted"
 [ "$1" = check ] || exec python3 -m deploy.build.api "${releases[@]}"
 
 tool=$cache/tools/bin/cargo-semver-checks

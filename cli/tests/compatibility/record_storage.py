@@ -25,7 +25,7 @@ from deploy.harness.objects import Json
 from deploy.harness.process import stop, wait_until
 from deploy.harness.system import Failure
 
-KINDS = "namespaces,nodes,pods,services,endpoints,endpointslices,addresspools,configmaps"
+KINDS = "namespaces,nodes,pods,services,endpoints,endpointslices,addresspools,configmaps,networkpolicies"
 # Only the REST API serves stored Events. `get events` derives its own from the history.
 EVENT = "/api/v1/namespaces/shop/events/deployed"
 # RocksDB's logs and the audit log are not state, and they name paths of the recording machine.
@@ -37,7 +37,11 @@ QUIET_SECONDS = 6
 
 
 def manifest(kind: str, name: str, labels: Json | None = None, **fields: Any) -> Json:
-    version = {"EndpointSlice": "discovery.k8s.io/v1", "AddressPool": "fairlead.io/v1"}.get(kind, "v1")
+    version = {
+        "EndpointSlice": "discovery.k8s.io/v1",
+        "AddressPool": "fairlead.io/v1",
+        "NetworkPolicy": "networking.k8s.io/v1",
+    }.get(kind, "v1")
     metadata = {"name": name, "labels": labels or {}, "annotations": {"example.com/owner": "Zoë"}}
     return {"apiVersion": version, "kind": kind, "metadata": metadata, **fields}
 
@@ -56,6 +60,7 @@ def initial_objects() -> list[Json]:
     web = {"app": "web"}
     ports = [{"name": "http", "port": 8080}]
     dns_ports = [{"name": "udp", "port": 53, "protocol": "UDP"}, {"name": "tcp", "port": 53, "targetPort": "http"}]
+    clients = [{"podSelector": {"matchLabels": web}}, {"ipBlock": {"cidr": "192.0.2.0/24", "except": ["192.0.2.8/29"]}}]
     return [
         pod("web-1", "10.244.0.11"),
         pod("web-2", "10.244.0.12"),
@@ -79,6 +84,7 @@ def initial_objects() -> list[Json]:
         manifest("AddressPool", "lan", spec={"addresses": ["192.0.2.200-192.0.2.210"]}),
         service("balanced", selector=web, type="LoadBalancer"),
         manifest("ConfigMap", "settings", data={"greeting": "Grüezi"}),
+        manifest("NetworkPolicy", "web", spec={"podSelector": {"matchLabels": web}, "ingress": [{"from": clients}]}),
         # The server deletes an Event an hour after its last occurrence, so this one is dated far in the future.
         manifest(
             "Event",

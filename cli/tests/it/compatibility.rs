@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-const KINDS: &str = "namespaces,nodes,pods,services,endpoints,endpointslices,addresspools,configmaps";
+const KINDS: &str = "namespaces,nodes,pods,services,endpoints,endpointslices,addresspools,configmaps,networkpolicies";
 /// Only the REST API serves stored Events. `get events` derives its own from the history.
 const EVENT: &str = "/api/v1/namespaces/shop/events/deployed";
 
@@ -196,7 +196,7 @@ fn list_of_releases_ends_with_this_build() {
     for release in releases().chain([version]) {
         assert!(changelog.contains(&format!("\n## {release}\n")), "{release} is not in the changelog");
     }
-    assert!(formats().len() >= 5 && releases().count() >= 3);
+    assert!(formats().len() >= 6 && releases().count() >= 4);
 }
 
 #[test]

@@ -23,7 +23,7 @@ PUBLIC_MODULES = {
     r"rustls::crypto::": "rustls::crypto::",
     r"rustls_pki_types::": "rustls::pki_types::",
     r"serde(?:_core)?::(\w+)::": r"serde::\1::",
-    r"tokio::runtime::task::join::": "tokio::task::",
+    r"tokio::runtime::task::(?:error|join)::": "tokio::task::",
     r"tokio::sync::(mpsc|oneshot|watch)::(?:\w+::)*": r"tokio::sync::\1::",
     r"tokio::sync::notify::(?=Notified)": "tokio::sync::futures::",
     r"(tokio|tonic)::(body|io|metadata|net|service|sync|transport)::(?:\w+::)*": r"\1::\2::",
