@@ -50,6 +50,16 @@ impl FollowedZone {
         self.requested.subscribe()
     }
 
+    /// Requests a new barrier, and returns its number.
+    pub fn request_barrier(&self) -> u64 {
+        let mut barrier = NO_BARRIER;
+        self.requested.send_modify(|requested| {
+            *requested += 1;
+            barrier = *requested;
+        });
+        barrier
+    }
+
     /// Waits until `count` more barriers have been requested.
     pub async fn until_requested(&self, count: u64) {
         let goal = *self.requested.borrow() + count;
@@ -111,11 +121,7 @@ impl ZoneSource for FollowedZone {
     /// Requests a new barrier at once. The future ends when that is passed, or no server is reachable.
     fn confirm(&self) -> BoxFuture<'_, Result<(), ReadFailed>> {
         let mut progress = self.progress.subscribe();
-        let mut barrier = NO_BARRIER;
-        self.requested.send_modify(|requested| {
-            *requested += 1;
-            barrier = *requested;
-        });
+        let barrier = self.request_barrier();
         Box::pin(async move {
             let ended = progress.wait_for(|progress| progress.passed >= barrier || !progress.is_reachable).await;
             let has_passed = ended.is_ok_and(|progress| progress.passed >= barrier);

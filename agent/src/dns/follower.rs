@@ -5,54 +5,31 @@
 //! echo a barrier in time, or another is faster.
 
 use super::followed_zone::FollowedZone;
+use super::hedge::Hedge;
 use super::members::Members;
 use super::receiver::Receiver;
 use super::server_choice::{BUSY_READS, COMPARISON_INTERVAL, find_faster};
 use super::store::ZoneStore;
+use super::stream::{StreamError, ZoneStream};
 use crate::overload::stretch;
-use crate::sync::certificate::NodeCertificate;
-use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::error_chain::root_cause;
-use fairlead_proto::tls::{SERVER_NAME, Traffic};
-use fairlead_proto::v1::node_dns_client::NodeDnsClient;
-use fairlead_proto::v1::{ZoneMessage, ZoneRequest};
+use fairlead_proto::v1::ZoneMessage;
 use fairlead_server_dns::zone::BadZone;
+use futures::StreamExt as _;
 use rand::Rng as _;
-use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
-use tokio_stream::StreamExt as _;
-use tokio_stream::wrappers::WatchStream;
-use tokio_util::sync::CancellationToken;
-use tonic::transport::{Channel, Endpoint};
+use tokio::time::{Instant, sleep, sleep_until};
 
 /// How long a server may be silent while a barrier is pending.
 const BARRIER_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time limit for connecting, and then for the start of the stream, which includes a read.
-const OPEN_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long it may be silent before a [`Hedge`] starts. Queries wait for 500 ms, so the hedge can still answer them.
+const HEDGE_DELAY: Duration = Duration::from_millis(150);
 /// The delay after every server has failed. It doubles with each such round, up to [`MAX_BACKOFF`].
 const INITIAL_BACKOFF: Duration = Duration::from_millis(50);
 const MAX_BACKOFF: Duration = Duration::from_secs(2);
 /// A stream that lasts longer than this resets the backoff.
 const STABLE_AFTER: Duration = Duration::from_secs(1);
-
-/// Why a stream could not be opened, or has ended.
-type StreamError = Box<dyn Error + Send + Sync>;
-
-/// Connects to a server with the certificate that the node has now.
-pub(super) async fn connect(
-    certificate: &NodeCertificate,
-    server: &str,
-    traffic: &Traffic,
-) -> Result<NodeDnsClient<Channel>, StreamError> {
-    let authority = server.split_once("://").map_or(server, |(_, authority)| authority);
-    // The scheme is `http` because the transport adds TLS itself.
-    let endpoint = Endpoint::from_shared(format!("http://{authority}"))?.tcp_nodelay(true);
-    let transport = certificate.current_transport()?.counting(traffic);
-    let channel = timeout(stretch(OPEN_TIMEOUT), transport.connect(endpoint, SERVER_NAME)).await??;
-    Ok(NodeDnsClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES))
-}
 
 /// The task that maintains the zone stream.
 pub(super) struct Follower {
@@ -64,6 +41,15 @@ pub(super) struct Follower {
     ttl_seconds: Option<u32>,
     /// The earliest time at which to look for a faster server. It outlives a stream.
     next_comparison: Instant,
+    hedge: Hedge,
+}
+
+/// What replaces a stream that has not failed.
+enum Replacement {
+    /// A new stream to this server, which is faster or needs to see a new certificate.
+    Server(String),
+    /// A hedge that has answered sooner.
+    Hedge(Box<ZoneStream>),
 }
 
 /// The failure that ended a series of streams.
@@ -80,7 +66,8 @@ impl Follower {
         store: Option<ZoneStore>,
         ttl_seconds: Option<u32>,
     ) -> Self {
-        Self { followed, members, store, ttl_seconds, next_comparison: Instant::now() }
+        let hedge = Hedge::new(members.certificate.clone(), followed.clone());
+        Self { followed, members, store, ttl_seconds, next_comparison: Instant::now(), hedge }
     }
 
     /// Maintains a stream to one of the servers and saves the members, forever.
@@ -97,6 +84,7 @@ impl Follower {
     async fn reconnect(&mut self) {
         let mut failures = 0;
         let mut backoff = INITIAL_BACKOFF;
+        let mut delay = Duration::ZERO;
         // A random start spreads the agents over the servers.
         let mut index = usize::from(rand::rng().random::<u16>());
         loop {
@@ -105,10 +93,12 @@ impl Follower {
             if servers.is_empty() {
                 return;
             }
-            let started = Instant::now();
+            let started = Instant::now() + delay;
             let passed_before = self.followed.passed();
             let first = servers[index % servers.len()].clone();
-            let Failure { server, error } = self.follow_until_failure(first).await;
+            let Failure { server, error } = self.follow_until_failure(first, delay).await;
+            delay = Duration::ZERO;
+            self.hedge.reset_interval();
             let reason = root_cause(&*error);
             tracing::debug!(server, reason, "the DNS zone stream ended");
 
@@ -132,42 +122,64 @@ impl Follower {
                 tracing::warn!(server, reason, "no server confirms the DNS zone; answers for cluster names are stale");
             }
             let jittered = backoff.mul_f64(rand::rng().random_range(0.5..1.0));
-            sleep(stretch(jittered)).await;
+            delay = stretch(jittered);
             failures = 0;
             backoff = (backoff * 2).min(MAX_BACKOFF);
         }
     }
 
-    /// Follows `server`, and then each faster one that is found, until a stream fails.
-    async fn follow_until_failure(&mut self, mut server: String) -> Failure {
+    /// Follows `server` after `delay`, and then each stream that replaces its own, until one fails.
+    async fn follow_until_failure(&mut self, mut server: String, delay: Duration) -> Failure {
         let passed_before = self.followed.passed();
+        let mut opened = self.open(&server, delay).await;
         loop {
-            let ended = self.follow(&server).await;
-            // A new stream must not compare the servers again right after the last one did. `Ok` is the result of a
-            // comparison. A stream that failed may have run one too, since `find_faster` starts one after `BUSY_READS`
+            let stream = match opened {
+                Ok(stream) => stream,
+                Err(error) => return Failure { server, error },
+            };
+            server.clone_from(&stream.server);
+            let ended = self.follow(stream).await;
+            // A new stream must not compare the servers again right after the last one did. Another server is the result
+            // of a comparison. Any other stream may have run one too, since `find_faster` starts one after `BUSY_READS`
             // barriers. `passed` is the number of the latest barrier that was echoed.
-            let may_have_compared = ended.is_ok() || self.followed.passed() >= passed_before + BUSY_READS;
-            if may_have_compared {
+            let was_busy = self.followed.passed() >= passed_before + BUSY_READS;
+            if was_busy || matches!(ended, Ok(Replacement::Server(_))) {
                 self.next_comparison = Instant::now() + COMPARISON_INTERVAL;
             }
-            match ended {
-                Ok(faster) => server = faster,
-                Err(error) => return Failure { server, error },
-            }
-            tracing::debug!(server, "moving the DNS zone stream");
+            opened = match ended {
+                Ok(Replacement::Server(next)) => {
+                    server = next;
+                    tracing::debug!(server, "moving the DNS zone stream");
+                    self.open(&server, Duration::ZERO).await
+                }
+                Ok(Replacement::Hedge(stream)) => {
+                    tracing::debug!(server = stream.server, "replacing a stalled DNS zone stream");
+                    Ok(*stream)
+                }
+                Err(error) => Err(error),
+            };
         }
     }
 
-    /// Runs one stream until it fails, or returns the server of the next one, such as a faster server.
-    async fn follow(&mut self, server: &str) -> Result<String, StreamError> {
-        let (traffic, mut renewed) = (Traffic::default(), self.members.certificate.subscribe_renewed());
-        let mut client = connect(&self.members.certificate, server, &traffic).await?;
-        // The call stays open, and the server keeps reading for it, as long as the requests have not ended.
-        let left = CancellationToken::new();
-        let requests = futures::StreamExt::take_until(self.requests(), left.clone().cancelled_owned());
-        let _end_requests = left.drop_guard();
-        let mut messages = timeout(stretch(OPEN_TIMEOUT), client.follow(requests)).await??.into_inner();
+    /// Opens a stream to `server` after `delay`, or returns a hedge that is ready sooner.
+    async fn open(&mut self, server: &str, delay: Duration) -> Result<ZoneStream, StreamError> {
+        let regular = async {
+            sleep(delay).await;
+            ZoneStream::open(&self.members.certificate, &self.followed, server).await
+        };
+        let hedged = async {
+            sleep(stretch(HEDGE_DELAY)).await;
+            self.hedge.opened().await
+        };
+        tokio::select! {
+            opened = regular => opened,
+            stream = hedged => Ok(stream),
+        }
+    }
 
+    /// Runs one stream until it fails or should be replaced.
+    async fn follow(&mut self, mut stream: ZoneStream) -> Result<Replacement, StreamError> {
+        let mut sync_connections = self.members.certificate.contact().subscribe_connections();
         let mut requested = self.followed.subscribe_requested();
         let mut receiver = Receiver::default();
         // The time from which a pending barrier's timeout counts; `None` if no barrier is pending. The first request
@@ -179,16 +191,21 @@ impl Follower {
         let pause = sleep_until(self.next_comparison);
         let mut faster = Box::pin(async {
             pause.await;
-            find_faster(&certificate, &followed, server).await
+            find_faster(&certificate, &followed, &stream.server).await
         });
         loop {
             let deadline = pending_since.unwrap_or_else(Instant::now) + BARRIER_TIMEOUT;
-            let has_progressed = traffic.progress();
+            let has_progressed = stream.traffic.progress();
+            let hedged = async {
+                stream.traffic.stalled(stretch(HEDGE_DELAY)).await;
+                self.hedge.opened().await
+            };
             tokio::select! {
                 // A message that has arrived takes precedence over the timeout.
                 biased;
-                message = messages.message() => {
-                    let message = message?.ok_or("the stream closed")?;
+                message = stream.messages.next() => {
+                    let message = message.ok_or("the stream closed")??;
+                    self.hedge.cancel();
                     self.apply_message(&mut receiver, message)?;
                     // Any message restarts the timeout, because a complete zone may precede the echo in many parts.
                     let is_pending = self.followed.passed() < *requested.borrow_and_update();
@@ -202,9 +219,15 @@ impl Follower {
                     }
                     pending_since = Some(Instant::now());
                 }
+                hedge = hedged, if pending_since.is_some() => return Ok(Replacement::Hedge(Box::new(hedge))),
+                // Whatever ended the last sync stream may have stalled this one, which only a barrier shows.
+                Ok(()) = sync_connections.changed() => {
+                    self.followed.request_barrier();
+                    self.hedge.reset_interval();
+                }
                 // The server closes a connection when its certificate expires.
-                Ok(()) = renewed.changed() => return Ok(server.to_owned()),
-                faster = &mut faster => return Ok(faster),
+                Ok(()) = stream.renewed.changed() => return Ok(Replacement::Server(stream.server.clone())),
+                faster = &mut faster => return Ok(Replacement::Server(faster)),
             }
         }
     }
@@ -225,16 +248,5 @@ impl Follower {
             store.save(&self.followed.zone, &message, applied);
         }
         Ok(())
-    }
-
-    /// Returns the requests of a new stream: the zone's position, and then each new barrier.
-    fn requests(&self) -> impl tokio_stream::Stream<Item = ZoneRequest> + use<> {
-        let mut requested = self.followed.subscribe_requested();
-        let barrier = *requested.borrow_and_update();
-        let first = self.followed.first_request(barrier);
-        // The channel may skip numbers. That is harmless, because an echo passes all lower barriers too.
-        let later =
-            WatchStream::from_changes(requested).map(|barrier| ZoneRequest { barrier, ..ZoneRequest::default() });
-        tokio_stream::once(first).chain(later)
     }
 }

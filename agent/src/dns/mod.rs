@@ -3,15 +3,18 @@
 //! `followed_zone` holds the copy, and the read barriers with which a query makes sure that it is current. `follower`
 //! streams changes and barriers from a server, `receiver` applies the changes, and `store` saves them, so that names
 //! resolve after a restart without any server. `members` keeps the servers that the stream names, and `server_choice`
-//! finds the fastest of them. `standby` is a second process, which answers while no agent does.
+//! finds the fastest of them. `stream` opens a stream, and `hedge` a second one if the first is late. `standby` is a
+//! second process, which answers while no agent does.
 
 mod followed_zone;
 mod follower;
+mod hedge;
 mod members;
 mod receiver;
 mod server_choice;
 pub(crate) mod standby;
 mod store;
+mod stream;
 
 use crate::config::{Config, DnsListen, DnsOptions, Mode};
 use crate::error::{AgentError, run_blocking};

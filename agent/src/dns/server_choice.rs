@@ -4,7 +4,7 @@
 //! comparison uses streams of its own, so a slow or dead server delays no query.
 
 use super::followed_zone::{FollowedZone, NO_BARRIER};
-use super::follower::connect;
+use super::stream::connect;
 use crate::sync::certificate::NodeCertificate;
 use fairlead_proto::v1::ZoneRequest;
 use fairlead_server_dns::COSTLY_READS_HEADER;

@@ -6,6 +6,7 @@
 //! The certificate before the latest is kept too. If a renewal took place while a clock was ahead, the latest is not
 //! valid yet, and the node uses the previous one to renew again.
 
+use super::contact::ServerContact;
 use crate::config::{Config, Security};
 use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::view::store::read_cluster;
@@ -66,6 +67,7 @@ pub struct NodeCertificate {
     servers: Mutex<Vec<String>>,
     /// The members according to the DNS zone stream.
     dns_members: Mutex<Vec<String>>,
+    contact: ServerContact,
     dir: PathBuf,
     disk: DiskWorker,
     /// Held while new credentials are saved and adopted.
@@ -100,6 +102,7 @@ impl NodeCertificate {
             node: config.node_name.clone(),
             servers: Mutex::new(config.servers.clone()),
             dns_members: Mutex::default(),
+            contact: ServerContact::default(),
             dir: config.state_dir.clone(),
             disk: DiskWorker::new("saving the node certificate".into(), DISK_WAIT),
             saving: tokio::sync::Mutex::default(),
@@ -134,6 +137,11 @@ impl NodeCertificate {
     #[must_use]
     pub fn servers(&self) -> Vec<String> {
         self.servers.locked().clone()
+    }
+
+    /// Returns which of the servers the sync stream reaches.
+    pub(crate) fn contact(&self) -> &ServerContact {
+        &self.contact
     }
 
     /// Records the members that the DNS zone stream has named, for the sync stream to try as well.
@@ -221,16 +229,22 @@ impl NodeCertificate {
     /// Renews the certificate whenever it is due, until cancelled. Failed renewals are retried.
     pub async fn run(self: std::sync::Arc<Self>, cancel: CancellationToken) {
         let mut retry_delay = FIRST_RETRY_DELAY;
+        let mut connections = self.contact.subscribe_connections();
+        // The server that has just accepted the sync stream, if that ended the wait.
+        let mut reached = None;
         for round in 0_usize.. {
+            let mut has_failed = false;
             if let Some(credentials) = self.credentials()
                 && self.is_renewal_due()
             {
-                let server = self.pick_server(round);
+                let server = reached.take().unwrap_or_else(|| self.pick_server(round));
                 let renew = async {
                     let issued = enroll::renew(&server, &credentials).await?;
                     Ok::<_, CertificateError>(self.save(&issued).await?)
                 };
-                match renew.await {
+                let result = renew.await;
+                has_failed = result.is_err();
+                match result {
                     Ok(()) => {
                         tracing::info!(server, "renewed the node certificate");
                         self.renewed.send_replace(());
@@ -253,6 +267,8 @@ impl NodeCertificate {
             tokio::select! {
                 () = cancel.cancelled() => return,
                 () = tokio::time::sleep(delay) => {}
+                // Only after a failure, because a renewal itself makes the sync stream reconnect.
+                Ok(()) = connections.changed(), if has_failed => reached = Some(connections.borrow().clone()),
             }
         }
     }

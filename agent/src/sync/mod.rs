@@ -9,6 +9,7 @@
 //! not apply, the view is discarded and requested in full, while the kernel keeps its rules.
 
 pub mod certificate;
+mod contact;
 mod home;
 pub mod local_diagnosis;
 mod queries;

@@ -248,6 +248,7 @@ impl SyncClient {
         }
         // This message may have been a confirmation, or the last part of an update that held one back.
         stream.deliver_confirmation();
+        self.certificate.contact().record_message();
         Ok(())
     }
 
@@ -258,6 +259,7 @@ impl SyncClient {
         self.status.set_server(Some(server.to_owned()));
         tracing::info!(server, name = welcome.server, cluster = welcome.cluster_id, "connected");
         stream.watch.on_connected();
+        self.certificate.contact().record_connection(server);
         stream.link = Some(self.failover.link.open_stream());
     }
 

@@ -55,6 +55,35 @@ def quorum_lost(lab):
         )
 
 
+@scenario("link-returns", "a Service is deleted just after the node's link has returned")
+def link_returns(lab):
+    lab.start(servers=3)
+    # The sync stream survives the first outage, and is replaced after the others. Queries make the zone stream notice.
+    for number, (seconds, has_queries) in enumerate([(1.7, False), (7, False), (4, True), (7, True)]):
+        name = f"deleted-{number}"
+        address = lab.create_service(name)
+        wait_for("its rules", lambda address=address: has_rules(lab, address))
+        lab.wait_for_agent()
+
+        lab.lan.configure("link set n1 down")
+        # The servers keep retransmitting this change, with ever longer pauses.
+        lab.create_service(f"missed-{number}")
+        if has_queries:
+            dig(lab.n1, NODE_LOCAL, SERVICE)
+        time.sleep(seconds)
+        lab.lan.configure("link set n1 up")
+
+        lab.cluster.cli("wait", f"service/missed-{number}", "--for=programmed", "--timeout=90s")
+        lab.cluster.cli("delete", "service", name)
+        wait_for("the removal of its rules", lambda address=address: not has_rules(lab, address))
+        response = dig(lab.n1, NODE_LOCAL, full_name(name))
+        lab.expect(f"after {seconds} s without a link, the name goes with the rules", response.differs(data=[]))
+
+
+def has_rules(lab, address):
+    return f"{address} " in lab.n1.run("nft", "list", "table", "ip", "fairlead").stdout
+
+
 def install_in_order(lab):
     """Lists first the server that the agent tries first. By default, the order depends on the host's name."""
     lab.install("--server", ",".join(server.address for server in lab.servers))
