@@ -230,9 +230,18 @@ impl HoldContext {
 
     /// Waits until every live node has programmed `revision`.
     async fn wait_programmed(&self, revision: u64, timeout: Duration) -> Result<(), String> {
-        let channel = self.channel.borrow().clone().ok_or(NOT_CONNECTED)?;
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
-        let result = ClusterClient::new(channel).wait_programmed(WaitProgrammedRequest { revision, timeout_ms }).await;
+        let mut connection = self.channel.clone();
+        let result = loop {
+            let channel = connection.wait_for(Option::is_some).await.ok().and_then(|channel| channel.clone());
+            let mut client = ClusterClient::new(channel.ok_or(NOT_CONNECTED)?);
+            tokio::select! {
+                biased;
+                // The sync stream has left this connection, so the request is repeated on its next one.
+                Ok(()) = connection.changed() => {}
+                result = client.wait_programmed(WaitProgrammedRequest { revision, timeout_ms }) => break result,
+            }
+        };
         let response = result.map_err(|status| status.message().to_owned())?.into_inner();
         if response.programmed {
             return Ok(());

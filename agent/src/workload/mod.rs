@@ -394,10 +394,10 @@ impl WorkloadController {
         self.prune_marked_uids(&current_pods);
         let plan = plan_writes(&self.desired, &current_pods, &self.context.node, &self.marked_uids);
         // Without a view the current pods are unknown, so write nothing.
-        let channel = self.context.channel.borrow().clone().filter(|_| revision > 0);
+        let can_write = revision > 0 && self.context.channel.borrow().is_some();
         let mut wait = RECONCILE_INTERVAL;
-        if let Some(channel) = &channel {
-            let outcome = self.writer.write(channel, &self.context.node, plan.ops).await;
+        if can_write {
+            let outcome = self.writer.write(&mut self.context.channel, &self.context.node, plan.ops).await;
             self.marked_uids.extend(outcome.marked);
             self.wait_for_revision(outcome.revision).await;
             wait = wait.min(outcome.again.unwrap_or(wait));
@@ -405,10 +405,8 @@ impl WorkloadController {
         let problems = self.desired.problems.iter().chain(&plan.problems).map(ToString::to_string);
         let problems =
             problems.chain(self.writer.rejections()).chain(self.probe_link.problems(&self.desired)).collect();
-        if self.context.report.update(&self.desired, problems)
-            && let Some(channel) = &channel
-        {
-            self.writer.send_events(channel, &self.context.node, &self.context.report).await;
+        if self.context.report.update(&self.desired, problems) && can_write {
+            self.writer.send_events(&self.context.channel, &self.context.node, &self.context.report).await;
         }
         let due = self.next_expiry_ms.map_or(wait, |due| Duration::from_millis(due.saturating_sub(self.now_ms())));
         wait.min(due)

@@ -12,7 +12,7 @@ use prost::Message as _;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::Semaphore;
+use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinSet;
 use tonic::transport::Channel;
 use tonic::{Code, Response, Status};
@@ -27,6 +27,9 @@ const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::fro
 const VIEW_LAG: Duration = Duration::from_secs(3);
 /// Maximum number of Events sent per minute.
 const MAX_EVENTS_PER_MINUTE: u32 = 20;
+
+/// The connection of the sync stream; `None` while there is none.
+type Connection = watch::Receiver<Option<Channel>>;
 
 /// Executes pod writes, tracks their retries and rate-limits Events.
 #[derive(Default)]
@@ -58,9 +61,17 @@ pub struct WriteOutcome {
 }
 
 impl PodWriter {
-    /// Executes `ops`, except those that are backing off after a failure.
-    pub async fn write(&mut self, channel: &Channel, node: &str, ops: Vec<(NamespacedName, PodOp)>) -> WriteOutcome {
+    /// Executes `ops`, except those that are backing off after a failure. A new `connection` ends that backoff.
+    pub async fn write(
+        &mut self,
+        connection: &mut Connection,
+        node: &str,
+        ops: Vec<(NamespacedName, PodOp)>,
+    ) -> WriteOutcome {
         let now = Instant::now();
+        if connection.borrow_and_update().has_changed() {
+            self.failed.values_mut().for_each(|failed| failed.retry_at = now);
+        }
         // Drop the failures of writes that are no longer planned.
         self.failed.retain(|name, failed| ops.iter().any(|(other, op)| other == name && *op == failed.op));
         let due = ops.into_iter().filter(|(name, _)| self.failed.get(name).is_none_or(|failed| failed.retry_at <= now));
@@ -68,11 +79,11 @@ impl PodWriter {
         let mut tasks = JoinSet::new();
         for (name, op) in due {
             let (semaphore, node) = (semaphore.clone(), node.to_owned());
-            let client = WorkloadsClient::new(channel.clone());
+            let connection = connection.clone();
             tasks.spawn(async move {
                 let _permit = semaphore.acquire().await;
-                let result = tokio::time::timeout(WRITE_TIMEOUT, execute(client, &node, &name, &op)).await;
-                (name, op, result.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out"))))
+                let result = call(connection, |client| execute(client, &node, &name, &op)).await;
+                (name, op, result)
             });
         }
         let mut outcome = WriteOutcome::default();
@@ -121,7 +132,7 @@ impl PodWriter {
     }
 
     /// Sends queued problems as Events, up to the per-minute limit.
-    pub async fn send_events(&mut self, channel: &Channel, node: &str, reporter: &WorkloadReporter) {
+    pub async fn send_events(&mut self, connection: &Connection, node: &str, reporter: &WorkloadReporter) {
         let now = Instant::now();
         if self.event_window.is_none_or(|(since, _)| now.saturating_duration_since(since) > Duration::from_secs(60)) {
             self.event_window = Some((now, 0));
@@ -139,9 +150,7 @@ impl PodWriter {
             if let Ok(key) = format!("{key:032x}").parse() {
                 request.metadata_mut().insert("idempotency-key", key);
             }
-            let mut client = WorkloadsClient::new(channel.clone());
-            let result = tokio::time::timeout(WRITE_TIMEOUT, client.tell(request)).await;
-            let result = result.unwrap_or_else(|_| Err(Status::deadline_exceeded("request timed out")));
+            let result = call(connection.clone(), |mut client| async move { client.tell(request).await }).await;
             if let Err(status) = result {
                 tracing::debug!(message = status.message(), "failed to send a workload event");
                 // Retry only transient failures; a rejected Event would be rejected again.
@@ -152,6 +161,21 @@ impl PodWriter {
             }
             self.event_key = None;
         }
+    }
+}
+
+/// Makes a request over the current connection. If the sync stream leaves that, no response is awaited any longer.
+async fn call<T, F: Future<Output = Result<T, Status>>>(
+    mut connection: Connection,
+    request: impl FnOnce(WorkloadsClient<Channel>) -> F,
+) -> Result<T, Status> {
+    let channel = connection.borrow_and_update().clone();
+    let channel = channel.ok_or_else(|| Status::unavailable("not connected to a server"))?;
+    tokio::select! {
+        biased;
+        result = request(WorkloadsClient::new(channel)) => result,
+        Ok(()) = connection.changed() => Err(Status::unavailable("the connection to the server has ended")),
+        () = tokio::time::sleep(WRITE_TIMEOUT) => Err(Status::deadline_exceeded("request timed out")),
     }
 }
 
@@ -212,6 +236,19 @@ fn ignore_not_found(deleted: Result<Response<WorkloadResponse>, Status>) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn request_is_given_up_when_its_connection_is_replaced() {
+        let channel = || Some(Channel::from_static("http://[::1]:1").connect_lazy());
+        let (connections, connection) = watch::channel(channel());
+        let unanswered = call(connection, |_| std::future::pending::<Result<(), Status>>());
+        let replace = async {
+            tokio::time::sleep(WRITE_TIMEOUT / 2).await;
+            connections.send_replace(channel());
+        };
+        let (result, ()) = tokio::join!(unanswered, replace);
+        assert_eq!(result.unwrap_err().code(), Code::Unavailable);
+    }
 
     #[test]
     fn own_write_that_timed_out_is_no_conflict() {
