@@ -4,6 +4,7 @@
 //! forward. One socket per family serves all interfaces.
 
 use crate::announce::packet::Frame;
+use crate::kernel::linux::socket_buffers::{grow_receive_buffer, grow_send_buffer};
 use crate::packet::bpf::{self, Filter, Verdict};
 use crate::packet::ethernet::{self, ETHERTYPE_ARP, ETHERTYPE_IPV6};
 use crate::packet::socket::{self, Egress, PacketSocket, Recipient};
@@ -153,9 +154,8 @@ fn open_or_update(slot: &mut Option<PacketSocket>, ethertype: u16, filter: &Filt
         return socket.set_filter(filter);
     }
     let socket = PacketSocket::open(ethertype, filter)?;
-    // If these fail, the default sizes are enough for a hundred addresses.
-    let _ = socket.force_send_buffer(BUFFER_BYTES);
-    let _ = socket.force_receive_buffer(BUFFER_BYTES);
+    grow_send_buffer(&socket, BUFFER_BYTES)?;
+    grow_receive_buffer(&socket, BUFFER_BYTES)?;
     *slot = Some(socket);
     Ok(())
 }

@@ -5,11 +5,11 @@
 
 use super::bpf::Filter;
 use nix::ifaddrs::getifaddrs;
-use nix::sys::socket::{LinkAddr, MsgFlags, bind, recvfrom, sendto, setsockopt, sockopt};
+use nix::sys::socket::{LinkAddr, MsgFlags, bind, recvfrom, sendto};
 use socket2::{Domain, Protocol, SockRef, Socket, Type};
 use std::collections::BTreeMap;
 use std::io;
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 
@@ -70,6 +70,12 @@ pub fn read_egresses() -> io::Result<BTreeMap<u32, Egress>> {
     Ok(egresses)
 }
 
+impl AsFd for PacketSocket {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        self.socket.as_fd()
+    }
+}
+
 impl PacketSocket {
     /// Opens a socket that receives the frames of `ethertype` that pass `filter`. It can send frames of any type.
     pub fn open(ethertype: u16, filter: &Filter) -> io::Result<Self> {
@@ -92,16 +98,6 @@ impl PacketSocket {
     /// Replaces the filter.
     pub fn set_filter(&self, filter: &Filter) -> io::Result<()> {
         SockRef::from(&self.socket).attach_filter(filter)
-    }
-
-    /// Sets the size of the send buffer, regardless of `net.core.wmem_max`. That needs `CAP_NET_ADMIN`.
-    pub fn force_send_buffer(&self, bytes: usize) -> io::Result<()> {
-        Ok(setsockopt(&self.socket, sockopt::SndBufForce, &bytes)?)
-    }
-
-    /// Sets the size of the receive buffer, regardless of `net.core.rmem_max`. That needs `CAP_NET_ADMIN`.
-    pub fn force_receive_buffer(&self, bytes: usize) -> io::Result<()> {
-        Ok(setsockopt(&self.socket, sockopt::RcvBufForce, &bytes)?)
     }
 
     /// Sends a frame without waiting.

@@ -14,6 +14,7 @@
 
 use super::kind::ProbeKind;
 use super::segment::{self, Layout, Reply};
+use crate::kernel::linux::socket_buffers::grow_receive_buffer;
 use crate::packet::bpf::{self, Filter, Verdict};
 use crate::packet::ethernet::{self, ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6};
 use crate::packet::socket::{self, Egress, PacketSocket, Recipient};
@@ -193,8 +194,7 @@ impl Wire {
             return Ok(open.socket.clone());
         }
         let socket = Rc::new(PacketSocket::open(protocol.ethertype(), &protocol.filter(self.run))?);
-        // If this fails, the default size is enough for all but the largest queries.
-        let _ = socket.force_receive_buffer(BUFFER_BYTES);
+        grow_receive_buffer(&socket, BUFFER_BYTES)?;
         sockets.insert(protocol, OpenSocket { socket: socket.clone(), used_at: now });
         tokio::task::spawn_local(self.clone().serve(protocol, socket.clone()));
         Ok(socket)

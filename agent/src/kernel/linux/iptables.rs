@@ -5,7 +5,7 @@
 use crate::kernel::linux::conntrack::ConntrackCleaner;
 use crate::kernel::linux::namespace::in_namespace;
 use crate::kernel::linux::save::save;
-use crate::kernel::linux::{program, starved};
+use crate::kernel::linux::{iptables_batches, program, socket_buffers, starved};
 use crate::kernel::{Kernel, KernelError};
 use crate::plan::Family;
 use crate::plan::iptables::rule::Target;
@@ -20,6 +20,8 @@ use std::time::Duration;
 const AUDIT_INTERVAL: Duration = Duration::from_millis(1_500);
 /// How long a change may wait for a program that reads the rules. Those include the rules of every Service.
 const MAX_PAUSE: Duration = Duration::from_secs(5);
+/// The most that one of our rules takes in a transaction of iptables-nft. Its comment alone always takes 256 bytes.
+const MAX_RULE_BYTES: usize = 1_280;
 
 /// The variant of iptables to run.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -104,6 +106,16 @@ impl Iptables {
         }
     }
 
+    /// Executes the operations of one family, with one run of `iptables-restore`.
+    fn restore(&self, ops: &[Op], family: Family) -> Result<(), KernelError> {
+        let input = restore::render(ops, family);
+        if input.is_empty() {
+            return Ok(());
+        }
+        let program = self.program(family, "restore");
+        program::run(self.namespace.as_deref(), &program, &["--noflush", "-w", "5"], &input).map(drop)
+    }
+
     fn observe_space(&self, observed: &mut Observed, space: FamilyTable) -> Result<(), KernelError> {
         let table = space.table.name();
         let marker_chain = match space.table {
@@ -167,14 +179,16 @@ impl Kernel<IptablesPlane> for Iptables {
         if ops.iter().any(|op| !matches!(op, Op::Forget(_))) {
             starved::wait_before_change(MAX_PAUSE);
         }
+        // iptables-nft sends a transaction as one message, which must fit its socket's buffer.
+        let rule_limit = socket_buffers::unforced_send_buffer().map(|bytes| bytes / MAX_RULE_BYTES);
+        let batches = rule_limit.map(|limit| iptables_batches::split(ops, limit));
         let mut result = Ok(());
         for family in Family::ALL {
-            let input = restore::render(ops, family);
-            if !input.is_empty() {
-                let program = self.program(family, "restore");
-                let restored = program::run(self.namespace.as_deref(), &program, &["--noflush", "-w", "5"], &input);
-                result = result.and(restored.map(|_| ()));
-            }
+            let restored = match &batches {
+                Some(batches) => batches.iter().try_for_each(|batch| self.restore(batch, family)),
+                None => self.restore(ops, family),
+            };
+            result = result.and(restored);
         }
         // Delete stale flows even after a failure: if a table was updated, the next diff will not report its flows
         // again. For a table that was not, it will.

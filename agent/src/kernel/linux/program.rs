@@ -5,6 +5,14 @@ use crate::kernel::linux::child;
 use crate::kernel::linux::namespace::in_namespace;
 use std::path::Path;
 
+/// What `nft` and iptables-nft print if a transaction does not fit their socket's buffer (`EMSGSIZE`).
+const TOO_LARGE: &str = "Message too long";
+
+/// Returns whether a program has changed nothing because its transaction was too large.
+pub(super) fn is_too_large(error: &KernelError) -> bool {
+    matches!(error, KernelError::Failed { message, .. } if message.contains(TOO_LARGE))
+}
+
 /// Runs a program to completion with `input` on stdin, and returns its stdout. A program that hangs is killed.
 pub(crate) fn run(
     namespace: Option<&Path>,
@@ -29,6 +37,9 @@ fn run_in_current_namespace(program: &str, arguments: &[&str], input: &str) -> R
     let mut message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     if message.is_empty() {
         message = output.status.to_string(); // For example, it was killed by a signal.
+    }
+    if message.contains(TOO_LARGE) {
+        message = format!("{TOO_LARGE}: in an unprivileged container, raise net.core.wmem_default on its host");
     }
     Err(KernelError::Failed { program: program.to_owned(), message: append_input_line(message, input) })
 }

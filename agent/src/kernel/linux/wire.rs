@@ -6,8 +6,8 @@
 //! list.
 
 use crate::kernel::linux::dump;
+use crate::kernel::linux::socket_buffers::{grow_receive_buffer, grow_send_buffer};
 use netlink_sys::{Socket, SocketAddr};
-use nix::sys::socket::{setsockopt, sockopt};
 use std::io;
 use std::net::IpAddr;
 
@@ -29,8 +29,11 @@ pub(crate) const DUMP: u16 = 0x300;
 pub(crate) const NESTED: u16 = 0x8000;
 const HEADER_BYTES: usize = 16;
 
-/// Maximum bytes and maximum requests per send. The responses to all of them must fit in the socket's buffer.
-const MAX_BATCH: (usize, usize) = (48 * 1024, 1024);
+/// Maximum bytes and requests per send.
+const MAX_BATCH_BYTES: usize = 48 * 1024;
+const MAX_BATCH_REQUESTS: usize = 1024;
+/// The most that one error response takes of the receive buffer, with the kernel's overhead.
+const ERROR_RESPONSE_BYTES: usize = 2048;
 const BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 /// Type and body of a message.
@@ -51,6 +54,8 @@ pub(crate) struct Request {
 pub(crate) struct NetlinkSocket {
     socket: Socket,
     sequence: u32,
+    /// Requests per send. The receive buffer holds an error for each.
+    batch_requests: usize,
 }
 
 impl NetlinkSocket {
@@ -61,10 +66,10 @@ impl NetlinkSocket {
         socket.connect(&SocketAddr::new(0, 0))?;
         // Otherwise each error would echo the whole request.
         socket.set_cap_ack(true)?;
-        // Only batches of changes need large buffers, and they need the same capability as these options.
-        let _ = setsockopt(&socket, sockopt::SndBufForce, &BUFFER_BYTES);
-        let _ = setsockopt(&socket, sockopt::RcvBufForce, &BUFFER_BYTES);
-        Ok(Self { socket, sequence: 0 })
+        grow_send_buffer(&socket, BUFFER_BYTES)?;
+        let receive_bytes = grow_receive_buffer(&socket, BUFFER_BYTES)?;
+        let batch_requests = MAX_BATCH_REQUESTS.min(receive_bytes / ERROR_RESPONSE_BYTES);
+        Ok(Self { socket, sequence: 0, batch_requests })
     }
 
     /// Enables strict checking, so that the kernel applies the filters in dump requests. Returns whether it does:
@@ -86,11 +91,11 @@ impl NetlinkSocket {
             let mut size = 0;
             let fits = |request: &&Request| {
                 size += request.body.len() + HEADER_BYTES + 4;
-                size < MAX_BATCH.0
+                size < MAX_BATCH_BYTES
             };
-            let count = requests[sent..].iter().take(MAX_BATCH.1).take_while(fits).count().max(1);
+            let count = requests[sent..].iter().take(self.batch_requests).take_while(fits).count().max(1);
             let first = self.sequence.wrapping_add(1);
-            let mut bytes = Vec::with_capacity(MAX_BATCH.0);
+            let mut bytes = Vec::with_capacity(MAX_BATCH_BYTES);
             for (index, request) in requests[sent..sent + count].iter().enumerate() {
                 let flags = if index + 1 == count { request.flags | ACK } else { request.flags };
                 self.put_message(&mut bytes, request.kind, flags, &request.body);

@@ -18,7 +18,7 @@ use crate::plan::nftables::structure::{PICKS, TABLE, affinity_map_names, feature
 use crate::plan::nftables::{Bytes, NftablesPlane, Observed, Op, Set, Structure, Table};
 use crate::plan::{Desired, DiffStyle, Family, Plane as _};
 use fairlead_proto::lock::MutexExt as _;
-use netlink::{Edit, MAX_TRANSACTION_BYTES, NftSocket, Watch};
+use netlink::{Edit, NftSocket, Watch};
 use nix::errno::Errno;
 use std::cell::LazyCell;
 use std::collections::BTreeMap;
@@ -141,6 +141,19 @@ impl Nftables {
         program::run(self.namespace.as_deref(), "nft", arguments, input)
     }
 
+    /// Runs a script as one transaction. In an unprivileged container, `nft` cannot send a large one, and the script
+    /// runs in parts.
+    fn run_script(&self, script: &str) -> Result<(), KernelError> {
+        match self.nft(&["-f", "-"], script) {
+            Err(error) if program::is_too_large(&error) => {
+                let (first, second) = text::halve_script(script).ok_or(error)?;
+                self.run_script(first)?;
+                self.run_script(second)
+            }
+            result => result.map(drop),
+        }
+    }
+
     /// Lists the whole ruleset without elements.
     ///
     /// Listing a single table is slower: `nft` 1.0.6 then reads every element without printing it, and takes 2.4 s
@@ -181,20 +194,8 @@ impl Nftables {
     }
 
     fn commit(&self, family: Family, edits: &[Edit<'_>]) -> Result<(), KernelError> {
-        let mut rest = edits;
-        while !rest.is_empty() {
-            let mut size = 0;
-            let fits = |edit: &&Edit<'_>| {
-                size += edit.key.len() + edit.data.len() + 48;
-                size < MAX_TRANSACTION_BYTES
-            };
-            let count = rest.iter().take_while(fits).count().max(1);
-            let (group, remaining) = rest.split_at(count);
-            self.with_writer(|socket| socket.commit(family, group))
-                .map_err(|source| commit_error(family, group, source))?;
-            rest = remaining;
-        }
-        Ok(())
+        self.with_writer(|socket| socket.commit_in_batches(family, edits))
+            .map_err(|source| commit_error(family, edits, source))
     }
 
     fn write_elements(&self, family: Family, ops: &[Op]) -> Result<(), KernelError> {
@@ -342,7 +343,7 @@ impl Nftables {
     fn execute_ops(&self, ops: &[Op]) -> Result<(), KernelError> {
         let create_script = text::render_create_script(ops);
         if !create_script.is_empty() {
-            self.nft(&["-f", "-"], &create_script)?;
+            self.run_script(&create_script)?;
             self.record_chains(ops)?;
         }
         // The script has filled a rebuilt table in the same transaction, so that no packet sees its sets empty.
@@ -351,7 +352,7 @@ impl Nftables {
         }
         let delete_script = text::render_delete_script(ops);
         if !delete_script.is_empty() {
-            self.nft(&["-f", "-"], &delete_script)?;
+            self.run_script(&delete_script)?;
         }
         Ok(())
     }

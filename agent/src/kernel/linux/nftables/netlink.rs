@@ -6,6 +6,7 @@
 //! Invariant: each call to [`NftSocket::commit`] is one atomic transaction.
 
 use crate::kernel::linux::dump;
+use crate::kernel::linux::socket_buffers::{grow_receive_buffer, grow_send_buffer};
 use crate::kernel::linux::wire::{
     ACK, CREATE, DUMP, ERROR, REQUEST, attributes, check_status, find_attribute, frames, parse_string, parse_u32,
     put_attribute, put_nested, put_string, send,
@@ -24,8 +25,12 @@ use std::time::Duration;
 
 /// Maximum bytes of elements in one message. Attribute lengths are limited to 16 bits.
 const MAX_MESSAGE_BYTES: usize = 32 * 1024;
-/// Maximum size of a transaction in bytes. The socket buffers are sized to hold it.
-pub const MAX_TRANSACTION_BYTES: usize = 4 * 1024 * 1024;
+/// The size of the socket buffers to ask for. The send buffer limits a transaction.
+const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
+/// The most that an edit adds to its set's name, key and data, which is when it needs a message of its own.
+const EDIT_OVERHEAD_BYTES: usize = 80;
+/// Room for the messages that begin and end a transaction, and for what the kernel reserves.
+const TRANSACTION_OVERHEAD_BYTES: usize = 256;
 
 /// Receive buffer size, larger than any datagram that the kernel sends.
 const RECEIVE_BUFFER_BYTES: usize = 64 * 1024;
@@ -83,6 +88,7 @@ pub struct ExpiringElement<'a> {
 pub struct NftSocket {
     socket: Socket,
     sequence: u32,
+    send_buffer_bytes: usize,
 }
 
 impl NftSocket {
@@ -96,9 +102,22 @@ impl NftSocket {
         socket.connect(&SocketAddr::new(0, 0))?;
         // Otherwise each error would echo the whole request.
         socket.set_cap_ack(true)?;
-        setsockopt(&socket, sockopt::SndBufForce, &(MAX_TRANSACTION_BYTES * 2))?;
-        setsockopt(&socket, sockopt::RcvBufForce, &MAX_TRANSACTION_BYTES)?;
-        Ok(Self { socket, sequence: 0 })
+        let send_buffer_bytes = grow_send_buffer(&socket, SOCKET_BUFFER_BYTES)?;
+        grow_receive_buffer(&socket, SOCKET_BUFFER_BYTES)?;
+        Ok(Self { socket, sequence: 0, send_buffer_bytes })
+    }
+
+    /// Applies `edits` in order, in as few transactions as the send buffer allows.
+    ///
+    /// # Errors
+    /// As for [`Self::commit`]. The transactions before the failed one remain applied.
+    pub fn commit_in_batches(&mut self, family: Family, mut edits: &[Edit<'_>]) -> io::Result<()> {
+        while !edits.is_empty() {
+            let (batch, rest) = edits.split_at(count_fitting(edits, self.send_buffer_bytes));
+            self.commit(family, batch)?;
+            edits = rest;
+        }
+        Ok(())
     }
 
     /// Returns the socket's port ID, which notifications carry to identify the origin of a change.
@@ -290,6 +309,23 @@ impl NftSocket {
     }
 }
 
+/// Returns how many of the first `edits` make a transaction of at most `limit` bytes; at least one.
+fn count_fitting(edits: &[Edit<'_>], limit: usize) -> usize {
+    let mut bytes = TRANSACTION_OVERHEAD_BYTES;
+    let mut count = 0;
+    // An element is replaced by removing and adding it, and no packet may see it missing in between.
+    for element in edits.chunk_by(|left, right| left.set == right.set && left.key == right.key) {
+        for edit in element {
+            bytes += edit.set.len() + edit.key.len() + edit.data.len() + EDIT_OVERHEAD_BYTES;
+        }
+        if bytes > limit && count > 0 {
+            break;
+        }
+        count += element.len();
+    }
+    count
+}
+
 /// Receives notifications of every nftables change in a network namespace.
 pub struct Watch(Socket);
 
@@ -302,7 +338,7 @@ impl Watch {
         let mut socket = Socket::new(NETLINK_NETFILTER)?;
         socket.bind_auto()?;
         socket.add_membership(NFTABLES_GROUP)?;
-        setsockopt(&socket, sockopt::RcvBufForce, &MAX_TRANSACTION_BYTES)?;
+        grow_receive_buffer(&socket, SOCKET_BUFFER_BYTES)?;
         setsockopt(&socket, sockopt::ReceiveTimeout, &TimeVal::seconds(1))?;
         Ok(Self(socket))
     }
@@ -483,6 +519,26 @@ mod tests {
         parse_elements(&body, &mut parsed);
         let found: Vec<_> = parsed.iter().map(|element| (element.key.as_slice(), element.data.as_slice())).collect();
         assert_eq!(found, [(edits[0].key, edits[0].data), (edits[1].key, edits[1].data)]);
+    }
+
+    #[test]
+    fn transaction_fits_its_limit_and_keeps_replacements_whole() {
+        let keys: Vec<[u8; 4]> = (0..100_u32).map(u32::to_be_bytes).collect();
+        let edits: Vec<Edit<'_>> = (keys.iter())
+            .flat_map(|key| [true, false].map(|remove| Edit { set: "frontends", key, data: &[7; 8], remove }))
+            .collect();
+        for limit in (1_000..10_000).step_by(37) {
+            let count = count_fitting(&edits, limit);
+            assert!(!edits[count - 1].remove, "with a limit of {limit}");
+            let mut encoded = Vec::new();
+            for edit in &edits[..count] {
+                put_message(&mut encoded, NEW_ELEMENT, REQUEST, 0, 0, 0, |out| put_elements(out, &[*edit]));
+            }
+            assert!(
+                (limit / 4..limit - TRANSACTION_OVERHEAD_BYTES).contains(&encoded.len()),
+                "with a limit of {limit}"
+            );
+        }
     }
 
     #[test]

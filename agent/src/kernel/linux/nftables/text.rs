@@ -8,6 +8,9 @@ use crate::plan::nftables::{Op, Structure};
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 
+/// So many elements fit any transaction, so [`halve_script`] need not split a line.
+const ELEMENTS_PER_LINE: usize = 500;
+
 /// Returns whether `ops` delete and recreate the table of `family`. Its elements must then be added in the same
 /// transaction, or packets would briefly see empty sets.
 #[must_use]
@@ -27,10 +30,23 @@ fn render_elements(ops: &[Op], family: Family) -> String {
             sets.entry(*set).or_default().push(render_element(family, *set, key, data));
         }
     }
-    let line = |(set, elements): (Set, Vec<String>)| {
-        format!("add element {} {TABLE} {} {{ {} }}\n", family_name(family), set.name(), elements.join(", "))
-    };
-    sets.into_iter().map(line).collect()
+    let family = family_name(family);
+    let mut script = String::new();
+    for (set, elements) in sets {
+        for elements in elements.chunks(ELEMENTS_PER_LINE) {
+            let _ = writeln!(script, "add element {family} {TABLE} {} {{ {} }}", set.name(), elements.join(", "));
+        }
+    }
+    script
+}
+
+/// Splits a script of this module into two that can run one after the other. A chain's rules stay with the command that
+/// flushes it. Returns `None` if there is no place to split.
+pub(super) fn halve_script(script: &str) -> Option<(&str, &str)> {
+    let line_starts = script.trim_end().match_indices('\n').map(|(index, _)| index + 1);
+    let boundaries = line_starts.filter(|start| !script[*start..].starts_with("add rule "));
+    let middle = boundaries.min_by_key(|start| start.abs_diff(script.len() / 2))?;
+    Some(script.split_at(middle))
 }
 
 /// Renders the script that creates and updates tables, sets and chains; empty if `ops` need none.
@@ -154,6 +170,14 @@ fn parse_structure<'a>(lines: impl Iterator<Item = &'a str>) -> Structure {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn halves_a_script_between_chains() {
+        let long = "flush chain ip t a\nadd rule ip t a counter\nadd rule ip t a counter\nadd rule ip t a drop\n";
+        let short = "flush chain ip t b\n";
+        assert_eq!(halve_script(&format!("{long}{short}")), Some((long, short)));
+        assert_eq!(halve_script(long), None);
+    }
 
     #[test]
     fn parses_only_our_table() {
