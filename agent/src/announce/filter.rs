@@ -150,7 +150,7 @@ fn is_supported(keeper: &TableKeeper) -> Result<bool, KernelError> {
             tracing::info!(%error, "nftables is unavailable, so LoadBalancer addresses need strict ARP settings");
         }
         TableFamily::Ip | TableFamily::Ip6 => {
-            tracing::info!(%error, "nftables cannot copy packets, so iptables hands off connections when an address moves");
+            tracing::info!(%error, "nftables cannot copy or change packets, so iptables hands off connections when an address moves");
         }
         TableFamily::Inet | TableFamily::Bridge => {
             tracing::warn!(%error, "nftables is unavailable, so other ports of LoadBalancer addresses are not refused");

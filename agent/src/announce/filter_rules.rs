@@ -20,13 +20,13 @@ const AFTER_DATA_PLANE: i32 = -80;
 
 /// Returns a script for `nft --check` that fails if the kernel lacks what this table needs.
 pub fn support_check(id: TableId) -> String {
-    let loopback = match id.family {
-        TableFamily::Ip => "127.0.0.1",
-        TableFamily::Ip6 => "::1",
+    let rule = match id.family {
+        TableFamily::Ip => "ip ttl set 1 dup to 127.0.0.1",
+        TableFamily::Ip6 => "ip6 hoplimit set 1 dup to ::1",
         // These need only the family itself.
         TableFamily::Inet | TableFamily::Arp | TableFamily::Bridge => return id.removal_script(),
     };
-    format!("table {id} {{\nchain check {{\ndup to {loopback} device \"lo\"\n}}\n}}\n")
+    format!("table {id} {{\nchain check {{\n{rule} device \"lo\"\n}}\n}}\n")
 }
 
 /// What the tables are planned from.

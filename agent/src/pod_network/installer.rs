@@ -11,6 +11,7 @@ use crate::host::conditions::{affecting, failing};
 use crate::kernel::KernelError;
 use crate::kernel::catalog::PODS_TABLE;
 use crate::kernel::keeper::{TableFamily, TableKeeper};
+use crate::kernel::linux::may_rewrite_headers;
 use crate::kernel::network::Network;
 use crate::last_error::LastError;
 use crate::plan::Family;
@@ -158,7 +159,8 @@ impl Installer {
         let network = &observed.network;
         self.is_clean = false;
         // The rules come first, so that no route exists without its guard.
-        let table = rules::table(plan, &describe_for_rules(plan, observed, self.options.masquerade_all));
+        let host = describe_for_rules(plan, observed, self.options.masquerade_all);
+        let table = rules::table(plan, &host);
         self.table.sync(Some(&table)).map_err(Failure::Rules)?;
 
         let mut routing = Routing::open().map_err(Failure::Tunnel)?;
@@ -172,7 +174,8 @@ impl Installer {
         let routed = routing.sync_routes(plan, tunnel);
 
         let bridge = self.prepare_bridge(plan, network, &mut routing);
-        let bridge_table = bridge.as_ref().map(|bridge| rules::bridge_table(plan, bridge));
+        let redirected = bridge.as_ref().filter(|_| !host.lacks_bridge_table);
+        let bridge_table = redirected.map(|bridge| rules::bridge_table(plan, bridge));
         self.bridge_table.sync(bridge_table.as_ref()).map_err(Failure::Rules)?;
 
         for (family, keeper) in &mut self.probe_tables {
@@ -252,6 +255,7 @@ fn describe_for_rules(plan: &Plan, observed: &Observed, masquerade_all: bool) ->
     foreign_networks.extend(servers.iter().chain(&network.resolvers).copied().map(IpNet::from));
     rules::Host {
         masquerade_all,
+        lacks_bridge_table: !may_rewrite_headers(),
         engine_bridges: bridges::engine_bridge_names(network, engines),
         bridged_ranges: plan.cidrs.iter().filter(is_bridged).copied().collect(),
         guest_bridges: bridges::guest_bridges(plan, network, engines),

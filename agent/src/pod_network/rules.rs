@@ -45,6 +45,8 @@ fn admit() -> String {
 #[derive(Default)]
 pub(super) struct Host {
     pub masquerade_all: bool,
+    /// Whether the kernel forbids the rule of [`bridge_table`].
+    pub lacks_bridge_table: bool,
     /// The names of the bridge of the engine's network.
     pub engine_bridges: BTreeSet<String>,
     /// The node's ranges in which a bridge has an address.
@@ -112,12 +114,7 @@ pub(super) fn table(plan: &Plan, host: &Host) -> Table {
         TableChain::base("input", "filter hook input", EARLY, input(plan)),
         TableChain::base("forward", "filter hook forward", EARLY, forward(plan, host)),
         TableChain::base("output", "filter hook output", AFTER_DESTINATION_NAT, check_gateway(plan)),
-        TableChain::base(
-            "source-nat",
-            "nat hook postrouting",
-            BEFORE_SOURCE_NAT,
-            source_nat(plan, host.masquerade_all),
-        ),
+        TableChain::base("source-nat", "nat hook postrouting", BEFORE_SOURCE_NAT, source_nat(plan, host)),
     ];
     if plan.tunnel != Tunnel::WireGuard {
         // VXLAN gives each inner connection a source port of its own, so each would take two more entries.
@@ -305,10 +302,17 @@ fn forward(plan: &Plan, host: &Host) -> Vec<String> {
 }
 
 /// Keeps the source address between pods, and masquerades what leaves or enters the pod network.
-fn source_nat(plan: &Plan, masquerade_all: bool) -> Vec<String> {
+fn source_nat(plan: &Plan, host: &Host) -> Vec<String> {
     // The data plane masquerades such a packet and clears the mark, which the tunnel's outer packet would inherit.
     let mut rules = vec![format!("meta mark & {MASQUERADE_MARK:#x} != 0 return")];
-    if masquerade_all {
+    if host.lacks_bridge_table {
+        // Only this makes the reply of an endpoint on the client's own bridge pass the host, to be translated back.
+        for own in &plan.cidrs {
+            let ip = keyword(own);
+            rules.push(format!("ct status dnat {ip} saddr {own} {ip} daddr {own} masquerade"));
+        }
+    }
+    if host.masquerade_all {
         // The data plane masquerades all ClusterIP traffic, so the rules below must not preserve its source address.
         rules.push("ct status dnat return".to_owned());
     }

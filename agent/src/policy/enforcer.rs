@@ -13,7 +13,7 @@ use super::saved::Settings;
 use crate::kernel::KernelError;
 use crate::kernel::catalog::POLICY_TABLE;
 use crate::kernel::keeper::{Inventory, Status, Table, TableFamily, TableKeeper, table_exists};
-use crate::kernel::linux::{ConntrackSocket, sysctl};
+use crate::kernel::linux::{ConntrackSocket, may_rewrite_headers, sysctl};
 use crate::plan::Family;
 use fairlead_proto::model::policy::{Direction, Policy};
 use fairlead_proto::v1::policy_entry::Kind as Entry;
@@ -273,6 +273,7 @@ impl Enforcer {
         let installed = self.host.layout.clone().unwrap_or_default();
         let layout = (!is_lifted && !policies.is_empty()).then(|| Layout {
             is_ipvs: self.settings.is_ipvs,
+            may_rewrite_headers: may_rewrite_headers(),
             probing_users: self.settings.own_users().collect(),
             restricts_addresses: has_egress && (has_addresses || installed.restricts_addresses),
             restricts_users: has_egress && (has_users || installed.restricts_users),

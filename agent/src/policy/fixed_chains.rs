@@ -39,6 +39,7 @@ const IS_LATER_SEGMENT: &str = "tcp flags & (syn | ack) != syn";
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Layout {
     pub is_ipvs: bool,
+    pub may_rewrite_headers: bool,
     /// The users of the agent and the server, whose probes pass.
     pub probing_users: Vec<u32>,
     /// Whether the egress of containers and of users may be restricted. Otherwise packets are spared those base chains.
@@ -104,8 +105,12 @@ fn host_ingress_chains(layout: &Layout) -> [TableChain; 4] {
     like_probe.extend(per_family(|ip| {
         format!("{ip} saddr @peer-{ip}-networks {} <= {PROBE_HOP_LIMIT} accept", hop_limit(ip))
     }));
-    like_probe
-        .extend(per_family(|ip| format!("meta l4proto {POLICY_PROTOCOLS} {} set {USUAL_HOP_LIMIT}", hop_limit(ip))));
+    if layout.may_rewrite_headers {
+        let unmark = |ip: &str| format!("meta l4proto {POLICY_PROTOCOLS} {} set {USUAL_HOP_LIMIT}", hop_limit(ip));
+        like_probe.extend(per_family(unmark));
+    } else {
+        like_probe.push(format!("meta l4proto {POLICY_PROTOCOLS} drop"));
+    }
 
     let mut exempt = per_family(|ip| format!("{ip} saddr @peer-{ip}-networks goto from-peer"));
     exempt.extend(per_family(|ip| format!("{ip} saddr @peer-{ip}-addresses goto from-peer")));

@@ -19,7 +19,7 @@ use crate::host::Options;
 use crate::host::conditions::{self, Reporter};
 use crate::kernel::KernelError;
 use crate::kernel::keeper::{self, Inventory, TableFamily, TableId};
-use crate::kernel::linux::{RouteSocket, spawn_in_namespace, sysctl};
+use crate::kernel::linux::{RouteSocket, may_rewrite_headers, spawn_in_namespace, sysctl};
 use crate::kernel::network::Network;
 use crate::kernel::snapshot::Link;
 use crate::last_error::LastError;
@@ -257,7 +257,9 @@ impl State {
                 self.installer.want_detours(managed, has_br_netfilter);
             } else {
                 let own_macs = select::own_macs(links);
-                self.installer.want_table(table::plan(managed, &own_macs, &self.frontends, is_iptables));
+                // If passing frames cannot be concealed, this node serves them, which is better than having no table.
+                let concealed = if may_rewrite_headers() { &self.frontends } else { &BTreeSet::new() };
+                self.installer.want_table(table::plan(managed, &own_macs, concealed, is_iptables));
             }
             self.bridges = Some(bridges);
             self.is_iptables = is_iptables;

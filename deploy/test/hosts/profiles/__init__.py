@@ -19,4 +19,5 @@ from deploy.test.hosts.profiles import (  # noqa: F401
     policy_matrix,
     policy_operations,
     tools,
+    user_namespace,
 )
