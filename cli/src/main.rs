@@ -67,7 +67,7 @@ fn main() -> ExitCode {
         _ => Err(error),
     });
     let name = matches.as_ref().ok().and_then(|matches| matches.subcommand_name()).unwrap_or_default().to_owned();
-    let cli = match matches.and_then(|matches| parse(&matches)) {
+    let mut cli = match matches.and_then(|matches| parse(&matches)) {
         Ok(cli) => cli,
         Err(parse_error) => {
             let arguments: Vec<String> =
@@ -82,6 +82,12 @@ fn main() -> ExitCode {
             return ExitCode::from(if !parse_error.use_stderr() { 0 } else { 1 + u8::from(is_diff) });
         }
     };
+    if let Command::Dev(args) = &mut cli.command
+        && let Err(error) = daemon::dev::prepare(args)
+    {
+        eprintln!("error: {}", with_causes(&*error));
+        return ExitCode::FAILURE;
+    }
     let runtime = match build_runtime(&cli.command) {
         Ok(runtime) => runtime,
         Err(error) => {
@@ -123,15 +129,14 @@ async fn dispatch(name: String, cli: Cli) -> ExitCode {
         Command::Client(verb) => return client::run(global, &name, verb, command_tree).await,
         Command::Server(args) => daemon::server::main(&global, *args).await,
         Command::Agent(args) => daemon::agent::main(&global, *args).await,
-        Command::Dev(args) => daemon::dev::main(&global, *args).await,
+        Command::Dev(args) => return daemon::dev::main(&global, *args).await.unwrap_or_else(report_failure),
         Command::Dns(command) => host_dns::main(&global, command).await,
         Command::Man(args) => man::main(&args, command_tree()),
     };
-    match result {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            telemetry::finish_log(Some(&format!("error: {}", with_causes(&*error))));
-            ExitCode::FAILURE
-        }
-    }
+    result.map_or_else(report_failure, |()| ExitCode::SUCCESS)
+}
+
+fn report_failure(error: anyhow::Error) -> ExitCode {
+    telemetry::finish_log(Some(&format!("error: {}", with_causes(&*error))));
+    ExitCode::FAILURE
 }

@@ -5,7 +5,7 @@
 use crate::common::{FAIRLEAD, Process, eventually, free_port};
 use nix::sys::signal::Signal;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Command, Output};
 use std::time::Duration;
 
 /// Runs a command line that `fairlead dev` printed. Returns its stdout if it succeeds.
@@ -83,4 +83,67 @@ fn echo_service_supports_dual_stack() {
 #[test]
 fn echo_service_supports_ipv6_only() {
     assert_echo_reachable_in_each_range("fd00:96::/112");
+}
+
+/// Runs `fairlead dev ARGUMENTS` without any privilege or system directory on its PATH, after the shell command `set_up`.
+///
+/// The user is root outside its user namespace, because another one may be unable to read the build and its libraries.
+fn dev_as_ordinary_user(set_up: &str, arguments: &[&str]) -> Output {
+    let script = format!("{set_up}; exec setpriv --inh-caps=-all --ambient-caps=-all \"$@\"");
+    Command::new("unshare")
+        .args(["--map-user=1000", "--map-group=1000", "--keep-caps", "--net", "--mount"])
+        .args(["sh", "-ec", &script, "sh", FAIRLEAD, "dev"])
+        .args(arguments)
+        .env_clear()
+        .env("PATH", "/usr/bin:/bin")
+        .output()
+        .unwrap()
+}
+
+#[test]
+fn run_reaches_a_service_by_name_without_root() {
+    for mode in ["auto", "iptables"] {
+        let output = dev_as_ordinary_user("true", &["--mode", mode, "run"]);
+        assert!(output.status.success() && output.stderr.is_empty(), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stdout).contains("echo: GET / HTTP/1.1 from 10.244."), "{output:?}");
+    }
+}
+
+#[test]
+fn run_returns_the_exit_code_and_ends_what_the_command_leaves_running() {
+    let script = "sleep 600 >&- 2>&- & echo $!; fairlead get service echo -o name; exit 7";
+    let output = dev_as_ordinary_user("true", &["run", "sh", "-c", script]);
+    assert_eq!(output.status.code(), Some(7), "{output:?}");
+    let printed = String::from_utf8(output.stdout).unwrap();
+    let (pid, service) = printed.split_once('\n').unwrap();
+    assert_eq!(service, "service/echo\n");
+    eventually("the end of the background process", || std::fs::read_link(format!("/proc/{pid}/ns/net")).err());
+}
+
+#[test]
+fn run_leaves_signals_to_the_command() {
+    let script = "trap 'exit 9' TERM; kill -INT $PPID; curl -sf echo || exit; kill $PPID; sleep 60 & wait";
+    let output = dev_as_ordinary_user("true", &["run", "sh", "-c", script]);
+    assert_eq!(output.status.code(), Some(9), "{output:?}");
+}
+
+#[test]
+fn run_needs_no_resolver_on_the_host() {
+    // nft reads the names of protocols from /etc.
+    let set_up = "exec 3< /etc/protocols; mount -t tmpfs tmpfs /etc; cat <&3 > /etc/protocols";
+    let output = dev_as_ordinary_user(set_up, &["run"]);
+    assert!(String::from_utf8_lossy(&output.stdout).contains("echo: GET /"), "{output:?}");
+}
+
+#[test]
+fn run_says_what_to_do_on_a_host_that_lacks_something() {
+    for (set_up, advice) in [
+        // This limit belongs to the test's own user namespace.
+        ("echo 0 > /proc/sys/user/max_user_namespaces", "sudo fairlead dev run"),
+        ("mount -t tmpfs tmpfs /usr/sbin", "is not installed"),
+    ] {
+        let output = dev_as_ordinary_user(set_up, &["run"]);
+        assert_eq!(output.status.code(), Some(1), "{output:?}");
+        assert!(String::from_utf8_lossy(&output.stderr).contains(advice), "{output:?}");
+    }
 }

@@ -14,6 +14,10 @@ use std::process::Command;
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 const NSSWITCH_CONF: &str = "/etc/nsswitch.conf";
+/// The socket in here would let the host's name service cache answer instead of the cluster.
+const NSCD_DIR: &str = "/var/run/nscd";
+/// Any directory that always exists, and that no replaced file links to.
+const SCRATCH_DIR: &str = "/dev";
 
 /// Arguments of `fairlead dev exec`.
 #[derive(Args)]
@@ -26,21 +30,25 @@ pub struct ExecArgs {
 /// Replaces this process with the command. Returns only if that fails.
 pub fn run(args: &ExecArgs) -> anyhow::Result<()> {
     let (program, arguments) = args.command.split_first().context("no command given")?;
-    anyhow::ensure!(nix::unistd::geteuid().is_root(), "entering a network namespace needs root: run this with sudo");
+    anyhow::ensure!(
+        nix::unistd::geteuid().is_root(),
+        "entering a network namespace needs root: run this with sudo, or use `fairlead dev run`"
+    );
     let instance = dev_discovery::find().context("`fairlead dev` is not running as root: start it first")?;
     let netns = instance.netns.context(
         "`fairlead dev` has no network namespace of its own: restart it without --netns host and --mode dry-run",
     )?;
     let file = std::fs::File::open(&netns).with_context(|| format!("cannot open {}", netns.display()))?;
     setns(&file, CloneFlags::CLONE_NEWNET).with_context(|| format!("cannot enter {}", netns.display()))?;
-    use_cluster_dns(netns.parent().context("the network namespace has no directory")?)?;
+    use_cluster_dns()?;
     Err(Command::new(program).args(arguments).exec()).with_context(|| format!("cannot run {}", program.display()))
 }
 
 /// Points this thread's resolver at the cluster's DNS, in a private mount namespace. The host's files are not changed.
 ///
-/// The replacement files live on a tmpfs that is briefly mounted over `scratch`, so nothing is left on disk.
-fn use_cluster_dns(scratch: &Path) -> anyhow::Result<()> {
+/// The replacement files live on a tmpfs that is briefly mounted over [`SCRATCH_DIR`], so nothing is left on disk.
+pub(super) fn use_cluster_dns() -> anyhow::Result<()> {
+    let scratch = Path::new(SCRATCH_DIR);
     let mut files = vec![(RESOLV_CONF, resolv_conf())];
     if let Ok(current) = std::fs::read_to_string(NSSWITCH_CONF) {
         files.push((NSSWITCH_CONF, nsswitch_conf(&current)));
@@ -54,6 +62,9 @@ fn use_cluster_dns(scratch: &Path) -> anyhow::Result<()> {
         let source = scratch.join(index.to_string());
         std::fs::write(&source, content).with_context(|| format!("cannot prepare {target}"))?;
         mount(Some(&source), target, none, MsFlags::MS_BIND, none).with_context(|| format!("cannot mount {target}"))?;
+    }
+    if Path::new(NSCD_DIR).is_dir() {
+        mount(Some("tmpfs"), NSCD_DIR, Some("tmpfs"), MsFlags::empty(), none).context("cannot hide nscd")?;
     }
     umount2(scratch, MntFlags::MNT_DETACH).with_context(|| format!("cannot unmount {}", scratch.display()))
 }

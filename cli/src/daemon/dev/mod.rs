@@ -1,12 +1,17 @@
 //! `fairlead dev`: a server, an agent and an echo pod in one process, usable within two seconds.
 //!
 //! As root, the data plane runs in its own network namespace, which is deleted on exit. Otherwise rules are only
-//! rendered. It is not for production: it has one member and uses plaintext on loopback.
+//! rendered. `dev run` needs no root, because it moves the whole process into a `sandbox`.
+//!
+//! It is not for production: it has one member and uses plaintext on loopback.
 
 mod dns_relay;
 mod echo;
 mod exec;
 mod netns;
+mod run;
+mod sample;
+mod sandbox;
 
 use crate::daemon::{cancel_on_signal, dns_flags};
 use crate::dev_discovery;
@@ -18,15 +23,13 @@ use crate::{client, telemetry};
 use anyhow::Context as _;
 use clap::{Args, Subcommand, ValueEnum};
 use fairlead_agent::Mode;
-use fairlead_proto::v1::cluster_client::ClusterClient;
-use fairlead_proto::v1::objects_client::ObjectsClient;
-use fairlead_proto::v1::{ApplyRequest, DeleteRequest, Input, WaitProgrammedRequest, WriteOptions, input};
 use fairlead_server::machine::ranges::Cidrs;
 use fairlead_server::maintenance::quota::Limits;
 use fairlead_server_dns::StalePolicy;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::time::{Duration, Instant};
+use std::process::ExitCode;
+use std::time::Instant;
 use tokio::sync::oneshot;
 use tokio_util::sync::CancellationToken;
 
@@ -36,13 +39,15 @@ const NAME: &str = "dev";
 /// The DNS suffix of Services.
 const CLUSTER_DOMAIN: &str = "cluster.local";
 
-/// The configuration for kubectl, in the data directory.
+/// The configurations for `fairlead` and for kubectl, in the data directory.
+const CLIENT_CONFIG: &str = "client.yaml";
 const KUBECONFIG: &str = "kubeconfig.yaml";
 
 const DISCOVERY_HINT: &str =
     "Without another client configuration, fairlead commands use this instance: --config is optional.";
 const UI_HINT: &str = "`fairlead ui` shows the cluster in a browser.";
 const EXEC_HINT: &str = "`fairlead dev exec COMMAND` runs a command that can reach Services by ClusterIP and by name.";
+const RUN_HINT: &str = "`fairlead dev run` starts a temporary cluster that carries real packets, without root.";
 
 /// The network namespace in which rules are installed.
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -97,12 +102,27 @@ pub struct DevArgs {
     empty: bool,
     #[command(subcommand)]
     command: Option<DevCommand>,
+    /// Set by [`prepare`].
+    #[arg(skip)]
+    sandbox: Option<sandbox::Sandbox>,
 }
 
 #[derive(Subcommand)]
 enum DevCommand {
     /// Run a command where the Services of a running `fairlead dev` are reachable by ClusterIP and by name
     Exec(exec::ExecArgs),
+    /// Run a command in a temporary cluster of its own, which needs no root
+    Run(run::RunArgs),
+}
+
+impl DevArgs {
+    /// Returns the arguments of `dev run`, if that is the command.
+    fn run_args(&self) -> Option<&run::RunArgs> {
+        match &self.command {
+            Some(DevCommand::Run(args)) => Some(args),
+            Some(DevCommand::Exec(_)) | None => None,
+        }
+    }
 }
 
 /// The data plane of this instance: its mode, network namespace and addresses.
@@ -116,18 +136,35 @@ struct DevDataplane {
     echo: Vec<SocketAddr>,
 }
 
-/// Runs `dev exec`, or the development cluster until a signal stops it.
-pub async fn main(global: &GlobalOptions, args: DevArgs) -> anyhow::Result<()> {
+/// Enters the namespaces of `dev run`, if that is the command. Call this before starting any thread.
+pub fn prepare(args: &mut DevArgs) -> anyhow::Result<()> {
+    let Some(run_args) = args.run_args() else { return Ok(()) };
+    anyhow::ensure!(args.netns == Netns::Own, "`dev run` has a network namespace of its own: leave out --netns host");
+    let has_echo_service = !args.empty && args.mode.parse::<Mode>().ok() != Some(Mode::DryRun);
+    anyhow::ensure!(
+        has_echo_service || !run_args.command.is_empty(),
+        "with --empty or --mode dry-run, no echo Service answers: give `dev run` a command"
+    );
+    args.data_dir.get_or_insert_with(|| Path::new(sandbox::PRIVATE_DIR).join("fairlead"));
+    // The host's name servers are out of reach.
+    args.dns_upstream.get_or_insert_with(|| vec!["none".to_owned()]);
+    args.sandbox = Some(sandbox::Sandbox::enter()?);
+    Ok(())
+}
+
+/// Runs `dev exec`, or the development cluster until a signal stops it or the command of `dev run` ends.
+pub async fn main(global: &GlobalOptions, args: DevArgs) -> anyhow::Result<ExitCode> {
     if let Some(DevCommand::Exec(command)) = &args.command {
         anyhow::ensure!(
             (global.config.is_none() || global.config_from_env) && global.namespace.is_none(),
             "`dev exec` takes neither --config nor --namespace: it uses the first `fairlead dev` that root started"
         );
-        return exec::run(command);
+        return exec::run(command).map(|()| ExitCode::SUCCESS);
     }
     let start_time = Instant::now();
     let telemetry = telemetry::start(&Settings {
-        filter: "warn,openraft=error",
+        // The terminal of `dev run` belongs to its command.
+        filter: if args.sandbox.is_some() { "error" } else { "warn,openraft=error" },
         format: global.log_format.unwrap_or_default(),
         otlp_endpoint: global.otlp_endpoint.clone(),
         service: "fairlead-dev",
@@ -136,37 +173,54 @@ pub async fn main(global: &GlobalOptions, args: DevArgs) -> anyhow::Result<()> {
     let data_dir = args.data_dir.clone().map_or_else(default_data_dir, Ok)?;
     std::fs::create_dir_all(&data_dir)
         .with_context(|| format!("failed to create the data directory {}", data_dir.display()))?;
-    let cancel = cancel_on_signal()?;
-    let (started, ready) = oneshot::channel();
-    let mut options = fairlead_server::RunOptions::default();
-    options.find_overlaps = (args.netns == Netns::Host).then_some(fairlead_agent::host::find_overlaps);
-    options.dns = dns_flags::options(args.dns_upstream.as_deref(), None, None)?;
-    let config = server_config(&args, &data_dir)?;
-    let server = tokio::spawn(fairlead_server::run_with(config, options, cancel.clone(), Some(started)));
-    if ready.await.is_err() {
-        return server.await?.context("server");
-    }
+    // `dev run` has nothing to clean up before its command starts, and then passes signals on.
+    let cancel = if args.sandbox.is_some() { CancellationToken::new() } else { cancel_on_signal()? };
     let dataplane = set_up_dataplane(&args).await?;
-    let result = run(&args, &data_dir, &dataplane, start_time, &cancel).await;
-    cancel.cancel();
-    let exit_result = server.await?;
+    let result = run_cluster(&args, &data_dir, &dataplane, start_time, &cancel).await;
     if let Some(netns) = dataplane.netns {
         netns.remove().await;
     }
     telemetry.shutdown().await;
-    result?;
-    exit_result.context("server")
+    result
 }
 
-async fn run(
+/// Runs the server for as long as [`run_node`] takes.
+async fn run_cluster(
     args: &DevArgs,
     data_dir: &Path,
     dataplane: &DevDataplane,
     start_time: Instant,
     cancel: &CancellationToken,
-) -> anyhow::Result<()> {
-    let agent = tokio::spawn(fairlead_agent::run(agent_config(args, data_dir, dataplane), cancel.clone()));
-    let config = data_dir.join("client.yaml");
+) -> anyhow::Result<ExitCode> {
+    let (started, ready) = oneshot::channel();
+    let mut options = fairlead_server::RunOptions::default();
+    options.find_overlaps = (args.netns == Netns::Host).then_some(fairlead_agent::host::find_overlaps);
+    options.dns = dns_flags::options(args.dns_upstream.as_deref(), None, None)?;
+    let config = server_config(args, data_dir)?;
+    let server = tokio::spawn(fairlead_server::run_with(config, options, cancel.clone(), Some(started)));
+    if ready.await.is_err() {
+        server.await?.context("server")?;
+        return Ok(ExitCode::SUCCESS);
+    }
+    let result = run_node(args, data_dir, dataplane, start_time, cancel).await;
+    cancel.cancel();
+    let exit_result = server.await?;
+    let code = result?;
+    exit_result.context("server")?;
+    Ok(code)
+}
+
+/// Runs the agent and the echo Service, and then the command of `dev run`, if that is what the user started.
+async fn run_node(
+    args: &DevArgs,
+    data_dir: &Path,
+    dataplane: &DevDataplane,
+    start_time: Instant,
+    cancel: &CancellationToken,
+) -> anyhow::Result<ExitCode> {
+    // The agent gets a token of its own, so that its failure is not taken for a signal.
+    let agent = tokio::spawn(fairlead_agent::run(agent_config(args, data_dir, dataplane), cancel.child_token()));
+    let config = data_dir.join(CLIENT_CONFIG);
     client::write_client_config(&config, &[args.listen_grpc.to_string()])?;
     client::write_kubeconfig(&data_dir.join(KUBECONFIG), args.listen_https)?;
     let netns = dataplane.netns.as_ref().map(netns::Namespace::path);
@@ -174,17 +228,30 @@ async fn run(
         dns_relay::start(netns, args.listen_dns)?;
     }
     let announced = dev_discovery::announce(&dev_discovery::Instance { server: args.listen_grpc, netns });
-    let vip = tokio::select! {
-        () = cancel.cancelled() => return Ok(()),
-        seeded = create_echo_service(args, dataplane) => seeded?,
+    let serve = async {
+        let vip = sample::create_echo_service(args, dataplane).await?;
+        if let Some(run_args) = args.run_args() {
+            return run::run(run_args, data_dir).await;
+        }
+        println!(
+            "ready in {:.2} s: data in {}, data plane {}",
+            start_time.elapsed().as_secs_f64(),
+            data_dir.display(),
+            describe_dataplane(dataplane)
+        );
+        print_banner(args, dataplane, &config, vip.as_deref());
+        print_hints(dataplane, announced);
+        std::future::pending().await
     };
-    println!(
-        "ready in {:.2} s: data in {}, data plane {}",
-        start_time.elapsed().as_secs_f64(),
-        data_dir.display(),
-        describe_dataplane(dataplane)
-    );
-    print_banner(args, dataplane, &config, vip.as_deref());
+    tokio::select! {
+        result = serve => return result,
+        exit_result = agent => exit_result?.context("agent")?,
+        () = cancel.cancelled() => {}
+    }
+    Ok(ExitCode::SUCCESS)
+}
+
+fn print_hints(dataplane: &DevDataplane, announced: std::io::Result<()>) {
     println!("{UI_HINT}");
     match announced {
         Ok(()) if dataplane.netns.is_some() => {
@@ -193,12 +260,8 @@ async fn run(
         Ok(()) => println!("{DISCOVERY_HINT}"),
         Err(error) => println!("Commands reach this instance only with --config. Is another one running? ({error})"),
     }
-    tokio::select! {
-        () = cancel.cancelled() => Ok(()),
-        exit_result = agent => {
-            cancel.cancel();
-            exit_result?.context("agent")
-        }
+    if dataplane.mode == Mode::DryRun {
+        println!("{RUN_HINT}");
     }
 }
 
@@ -207,8 +270,8 @@ fn print_banner(args: &DevArgs, dataplane: &DevDataplane, config: &Path, vip: Op
     println!("  kubectl --kubeconfig {} get svc", config.with_file_name(KUBECONFIG).display());
     let Some(vip) = vip else { return };
     println!("  dig +short -p {} @{} echo.default.svc.cluster.local", args.listen_dns.port(), args.listen_dns.ip());
-    match &dataplane.netns {
-        Some(netns) => println!("  ip netns exec {} curl -s http://{vip}/", netns.name()),
+    match dataplane.netns.as_ref().and_then(netns::Namespace::name) {
+        Some(name) => println!("  ip netns exec {name} curl -s http://{vip}/"),
         None if dataplane.mode == Mode::DryRun => {
             println!("  fairlead --config {} dataplane list -o rules", config.display())
         }
@@ -217,8 +280,8 @@ fn print_banner(args: &DevArgs, dataplane: &DevDataplane, config: &Path, vip: Op
 }
 
 fn describe_dataplane(dataplane: &DevDataplane) -> String {
-    match (&dataplane.netns, dataplane.mode) {
-        (Some(netns), mode) => format!("{mode} in network namespace {}", netns.name()),
+    match (dataplane.netns.as_ref().and_then(netns::Namespace::name), dataplane.mode) {
+        (Some(name), mode) => format!("{mode} in network namespace {name}"),
         (None, Mode::DryRun) => "rendered only (dry-run)".to_owned(),
         (None, mode) => format!("{mode} on this host"),
     }
@@ -228,14 +291,16 @@ async fn set_up_dataplane(args: &DevArgs) -> anyhow::Result<DevDataplane> {
     let is_root = nix::unistd::geteuid().is_root();
     let mode: Mode = args.mode.parse().map_err(|error| anyhow::anyhow!("{error}"))?;
     let loopback = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    if mode == Mode::DryRun || (mode == Mode::Auto && !is_root) || args.netns == Netns::Host {
+    let namespace = if args.sandbox.is_some() {
+        netns::Namespace::configure_current(args.service_cidr).await?
+    } else if mode == Mode::DryRun || (mode == Mode::Auto && !is_root) || args.netns == Netns::Host {
         let mode = fairlead_agent::resolve_mode(mode, None).await?;
         let echo = if args.empty { SocketAddr::new(loopback, 0) } else { echo::start_on_host(loopback)? };
         return Ok(DevDataplane { mode, netns: None, node_ips: vec![loopback], echo: vec![echo] });
-    }
-    anyhow::ensure!(is_root, "creating a network namespace needs root; run as root or use --mode dry-run");
-    let namespace =
-        netns::Namespace::create(&format!("fairlead-dev-{}", std::process::id()), args.service_cidr).await?;
+    } else {
+        anyhow::ensure!(is_root, "creating a network namespace needs root; use sudo, `dev run` or --mode dry-run");
+        netns::Namespace::create(&format!("fairlead-dev-{}", std::process::id()), args.service_cidr).await?
+    };
     let mode = match fairlead_agent::resolve_mode(mode, Some(namespace.path())).await {
         Ok(mode) => mode,
         Err(error) => {
@@ -303,107 +368,6 @@ fn agent_config(args: &DevArgs, data_dir: &Path, dataplane: &DevDataplane) -> fa
         netns: dataplane.netns.as_ref().map(netns::Namespace::path),
         ..fairlead_agent::Config::default()
     }
-}
-
-/// Applies the echo Pod and Service, unless `--empty` is set, and waits until the node is programmed. Returns the
-/// Service's ClusterIP.
-async fn create_echo_service(args: &DevArgs, dataplane: &DevDataplane) -> anyhow::Result<Option<String>> {
-    let endpoint = format!("http://{}", args.listen_grpc);
-    let mut objects = ObjectsClient::connect(endpoint.clone()).await?;
-    let mut cluster = ClusterClient::connect(endpoint).await?;
-    let mut vip = None;
-    if !args.empty {
-        for manifest in echo_manifests(dataplane) {
-            let input = Input { form: Some(input::Form::ManifestJson(manifest.to_string())) };
-            let request = ApplyRequest { input: Some(input), options: Some(WriteOptions::default()) };
-            let mut response = retry(|| objects.clone().apply_once(request.clone())).await;
-            // An earlier run may have left the pod with another port, which is immutable.
-            if manifest["kind"] == "Pod" && response.is_err() && delete_echo_pod(&mut objects).await.is_ok() {
-                response = retry(|| objects.clone().apply_once(request.clone())).await;
-            }
-            let response = response?;
-            if let Some(service) = response.object.as_ref().and_then(|object| object.as_service()) {
-                vip = service.spec.as_ref().map(|spec| spec.cluster_ip.clone());
-            }
-        }
-    }
-    let deadline = Instant::now() + Duration::from_secs(10);
-    while Instant::now() < deadline {
-        // Readiness is read first, so that the current revision, which 0 selects, includes it.
-        let endpoint_ready = args.empty || endpoint_is_ready(&mut objects).await?;
-        let request = WaitProgrammedRequest { revision: 0, timeout_ms: 10_000 };
-        let response = cluster.wait_programmed(request).await?.into_inner();
-        if response.programmed && response.nodes > 0 && endpoint_ready {
-            return Ok(vip);
-        }
-        tokio::time::sleep(Duration::from_millis(5)).await;
-    }
-    anyhow::bail!("the echo Service was not programmed within 10 s; run `fairlead status` for details")
-}
-
-async fn delete_echo_pod(objects: &mut ObjectsClient<tonic::transport::Channel>) -> Result<(), tonic::Status> {
-    let key = fairlead_proto::model::Key::new(fairlead_proto::v1::Kind::Pod, "default", "echo").to_wire();
-    let request = DeleteRequest { key: Some(key), grace_period_seconds: Some(0), ..DeleteRequest::default() };
-    objects.delete(request).await.map(drop)
-}
-
-async fn endpoint_is_ready(objects: &mut ObjectsClient<tonic::transport::Channel>) -> anyhow::Result<bool> {
-    let key = fairlead_proto::model::Key::new(fairlead_proto::v1::Kind::Endpoints, "default", "echo").to_wire();
-    let request = fairlead_proto::v1::GetRequest { key: Some(key), ..Default::default() };
-    let object = objects.get(request).await?.into_inner().object.unwrap_or_default();
-    Ok(object.as_endpoints().is_some_and(|record| record.endpoints.iter().any(|endpoint| endpoint.ready)))
-}
-
-/// An apply call that consumes the client, so that a retry closure can return its future.
-trait ApplyOnce {
-    /// Sends one apply request.
-    async fn apply_once(self, request: ApplyRequest) -> Result<fairlead_proto::v1::ObjectResponse, tonic::Status>;
-}
-
-impl ApplyOnce for ObjectsClient<tonic::transport::Channel> {
-    async fn apply_once(mut self, request: ApplyRequest) -> Result<fairlead_proto::v1::ObjectResponse, tonic::Status> {
-        self.apply(request).await.map(tonic::Response::into_inner)
-    }
-}
-
-/// Retries `attempt` for up to 10 s, because the single member may still be electing itself. Invalid arguments are not
-/// retried.
-async fn retry<T, F: Future<Output = Result<T, tonic::Status>>>(attempt: impl Fn() -> F) -> anyhow::Result<T> {
-    let deadline = Instant::now() + Duration::from_secs(10);
-    loop {
-        match attempt().await {
-            Ok(value) => return Ok(value),
-            Err(status) if status.code() == tonic::Code::InvalidArgument || Instant::now() > deadline => {
-                return Err(status.into());
-            }
-            Err(_) => tokio::time::sleep(Duration::from_millis(20)).await,
-        }
-    }
-}
-
-fn echo_manifests(dataplane: &DevDataplane) -> [serde_json::Value; 2] {
-    let port = dataplane.echo.first().map_or(0, SocketAddr::port);
-    let ips: Vec<String> = dataplane.echo.iter().map(|address| address.ip().to_string()).collect();
-    let families = if ips.len() > 1 { "PreferDualStack" } else { "SingleStack" };
-    [
-        serde_json::json!({
-            "apiVersion": "v1", "kind": "Pod",
-            "metadata": {"name": "echo", "namespace": "default", "labels": {"app": "echo"}},
-            "spec": {
-                "nodeName": NAME,
-                "containers": [{
-                    "name": "echo", "image": "built-in", "ports": [{"name": "http", "containerPort": port}],
-                    "readinessProbe": {"httpGet": {"path": "/", "port": port}, "periodSeconds": 1}
-                }]
-            },
-            "status": {"podIP": ips.first(), "podIPs": ips.iter().map(|ip| serde_json::json!({"ip": ip})).collect::<Vec<_>>()}
-        }),
-        serde_json::json!({
-            "apiVersion": "v1", "kind": "Service",
-            "metadata": {"name": "echo", "namespace": "default"},
-            "spec": {"selector": {"app": "echo"}, "ipFamilyPolicy": families, "ports": [{"name": "http", "port": 80, "targetPort": port}]}
-        }),
-    ]
 }
 
 fn default_data_dir() -> anyhow::Result<PathBuf> {

@@ -22,15 +22,16 @@ pub const NODE_IPV6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x244, 0, 0, 0, 0, 0, 1);
 /// The echo pod's IPv6 address.
 pub const POD_IPV6: Ipv6Addr = Ipv6Addr::new(0xfd00, 0x244, 0, 0, 0, 0, 0, 2);
 
-/// A named network namespace (`ip netns`); [`Namespace::remove`] deletes it.
+/// The network namespace of the data plane; [`Namespace::remove`] deletes it.
 pub struct Namespace {
-    name: String,
+    /// Its name for `ip netns`. `None` for the namespace of this process, which ends by itself.
+    name: Option<String>,
 }
 
 impl Namespace {
     /// Creates the namespace, assigns the loopback addresses and adds routes for `service_cidrs`.
     pub async fn create(name: &str, service_cidrs: Cidrs) -> anyhow::Result<Self> {
-        let namespace = Self { name: name.to_owned() };
+        let namespace = Self { name: Some(name.to_owned()) };
         let path = namespace.path();
         let created = tokio::task::spawn_blocking(move || create_namespace_file(&path)).await?;
         created.with_context(|| format!("failed to create the network namespace {name}"))?;
@@ -41,20 +42,31 @@ impl Namespace {
         Ok(namespace)
     }
 
+    /// Like [`Self::create`], for the new namespace that this whole process has entered.
+    pub async fn configure_current(service_cidrs: Cidrs) -> anyhow::Result<Self> {
+        let namespace = Self { name: None };
+        enter_and_configure(namespace.path(), service_cidrs).await?;
+        Ok(namespace)
+    }
+
     /// Returns the name to pass to `ip netns exec`.
-    pub fn name(&self) -> &str {
-        &self.name
+    pub fn name(&self) -> Option<&str> {
+        self.name.as_deref()
     }
 
     /// Returns the path of the namespace file.
     pub fn path(&self) -> PathBuf {
-        Path::new("/run/netns").join(&self.name)
+        match &self.name {
+            Some(name) => Path::new("/run/netns").join(name),
+            None => PathBuf::from("/proc/self/ns/net"),
+        }
     }
 
     /// Deletes the namespace with everything in it.
     pub async fn remove(self) {
-        if let Err(error) = NetworkNamespace::del(self.name.clone()).await {
-            tracing::warn!(netns = self.name, %error, "failed to delete the network namespace");
+        let Some(name) = self.name else { return };
+        if let Err(error) = NetworkNamespace::del(name.clone()).await {
+            tracing::warn!(netns = name, %error, "failed to delete the network namespace");
         }
     }
 }
