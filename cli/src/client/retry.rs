@@ -154,7 +154,8 @@ impl ServerPool {
                     if !has_server_error {
                         last_error.clone_from(&error);
                     }
-                    connected = true;
+                    // A channel that has reconnected by itself was refused in the handshake. Waiting will not change that.
+                    connected |= error.cause != ConnectionCause::CertificateRejected;
                     unknown_outcome = Some(error.message);
                 }
             }

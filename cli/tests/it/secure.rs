@@ -71,7 +71,8 @@ fn initial_members_with_shared_cas_form_secure_cluster() {
     let mut cluster = Cluster::start_secure(3, &[]);
     cluster.ok(&["apply", "-f", "-"], &service("web"));
     // Clients that use plaintext, have no certificate, or have another cluster's certificate are rejected.
-    let plaintext = run(Command::new(FAIRLEAD).args(["--insecure", "--server", &cluster.grpc(0), "get", "svc"]), "");
+    let without_tls = ["--insecure", "--request-timeout=3s", "--server", &cluster.grpc(0), "get", "svc"];
+    let plaintext = run(Command::new(FAIRLEAD).args(without_tls), "");
     assert_eq!(plaintext.status.code(), Some(1), "{}", combined_output(&plaintext));
     let unconfigured = run(Command::new(FAIRLEAD).args(["--server", &cluster.grpc(0), "get", "svc"]), "");
     assert!(
