@@ -53,6 +53,11 @@ pub fn network() -> Option<&'static dyn Network> {
 /// Runs blocking or long-running work on tokio's blocking pool. A simulation is single-threaded, so there the work runs
 /// as an ordinary task.
 pub fn spawn_blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> JoinHandle<T> {
+    spawn_boxed(Box::new(work))
+}
+
+/// With boxed work, tokio's code for a task is compiled for each type of result instead of for each caller.
+fn spawn_boxed<T: Send + 'static>(work: Box<dyn FnOnce() -> T + Send>) -> JoinHandle<T> {
     if is_enabled() { tokio::spawn(async move { work() }) } else { tokio::task::spawn_blocking(work) }
 }
 

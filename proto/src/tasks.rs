@@ -4,6 +4,7 @@ use crate::simulation;
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::fmt::Display;
+use std::pin::Pin;
 use std::time::Duration;
 use tokio::runtime::Builder;
 use tokio::task::{Id, JoinError, JoinSet};
@@ -43,7 +44,12 @@ impl Tasks {
         name: &'static str,
         task: impl Future<Output = Result<(), E>> + Send + 'static,
     ) {
-        let handle = self.set.spawn(async move { task.await.map_err(|error| error.to_string()) });
+        self.spawn_boxed(name, Box::pin(async move { task.await.map_err(|error| error.to_string()) }));
+    }
+
+    /// Not generic, so that tokio's code for a task is compiled once instead of for each caller.
+    fn spawn_boxed(&mut self, name: &'static str, task: Pin<Box<dyn Future<Output = Result<(), String>> + Send>>) {
+        let handle = self.set.spawn(task);
         self.names.insert(handle.id(), name);
     }
 

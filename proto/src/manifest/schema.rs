@@ -78,7 +78,9 @@ pub fn unknown_fields(kind: Kind, manifest: &Value) -> Result<Vec<FieldPath>, In
 
 fn ignored_fields<T: DeserializeOwned>(manifest: &Value) -> Result<Vec<FieldPath>, Invalid> {
     let mut ignored = Vec::new();
-    let result: Result<T, _> = serde_ignored::deserialize(manifest, |path| ignored.push(FieldPath::new(&path)));
+    // A closure has another type for each `T`, so the decoders that the kinds share would be compiled for each of them.
+    let record: &mut dyn FnMut(Path<'_>) = &mut |path| ignored.push(FieldPath::new(&path));
+    let result: Result<T, _> = serde_ignored::deserialize(manifest, record);
     // Tracking the path costs time, so only a failed manifest is decoded again to locate its error.
     result.map(|_| ignored).map_err(|_| type_error(manifest, typed::deserialize::<T>(manifest).err()))
 }
