@@ -4,6 +4,9 @@
 use std::path::Path;
 use std::process::Command;
 
+/// The commit of a build for tests. With the real one, every commit would compile the program and its tests again.
+const DEVELOPMENT_COMMIT: &str = "development";
+
 fn main() {
     println!("cargo::rerun-if-env-changed=FAIRLEAD_COMMIT");
     let commit = std::env::var("FAIRLEAD_COMMIT").ok().or_else(checked_out_commit).unwrap_or_default();
@@ -11,6 +14,10 @@ fn main() {
 }
 
 fn checked_out_commit() -> Option<String> {
+    // Cargo says `debug` for every profile that inherits from `dev`.
+    if std::env::var("PROFILE").is_ok_and(|profile| profile == "debug") {
+        return Some(DEVELOPMENT_COMMIT.to_owned());
+    }
     // Unpacked sources may lie within an unrelated repository.
     if !Path::new("../.git").exists() {
         return None;

@@ -192,7 +192,7 @@ fn list_of_releases_ends_with_this_build() {
     assert_eq!(machine_version, fairlead_server::machine::MACHINE_VERSION.to_string());
     let storage = include_str!("../../../server/src/storage/open.rs");
     assert!(storage.contains(&format!("const FORMAT_VERSION: u64 = {format};")));
-    let changelog = include_str!("../../../CHANGELOG.md");
+    let changelog = fairlead_testkit::read_project_file("CHANGELOG.md");
     for release in releases().chain([version]) {
         assert!(changelog.contains(&format!("\n## {release}\n")), "{release} is not in the changelog");
     }
@@ -204,7 +204,7 @@ fn status_and_version_name_the_commit() {
     let cluster = Cluster::start_secure(1, &[]);
     let _agent = cluster.start_agent("node1");
     let (version, commit) = (env!("CARGO_PKG_VERSION"), env!("FAIRLEAD_COMMIT"));
-    assert!(commit.len() >= 12, "{commit:?}");
+    assert!(commit == "development" || commit.len() >= 12, "{commit:?}");
     let status = eventually("the agent", || Some(cluster.status()).filter(|it| it["nodes"][0]["version"] == version));
     for build in [&status, &status["members"][0], &status["nodes"][0]] {
         assert_eq!([&build["version"], &build["commit"]], [version, commit], "{status}");

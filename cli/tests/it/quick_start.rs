@@ -3,6 +3,7 @@
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, install_for_other_users, run, text, write};
 use fairlead_testkit::net::sh;
+use fairlead_testkit::read_project_file;
 use nix::sys::signal::Signal;
 use std::os::unix::process::CommandExt as _;
 use std::path::Path;
@@ -70,13 +71,9 @@ impl Drop for Terminal {
     }
 }
 
-fn document(name: &str) -> String {
-    std::fs::read_to_string(Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(name)).unwrap()
-}
-
 #[test]
 fn walkthrough_reaches_process_by_address_and_name() {
-    let page = document("docs/first-service.md");
+    let page = read_project_file("docs/first-service.md");
     let section = page.split_once("## Create a Service\n").unwrap().1.split("\n## ").next().unwrap();
     let blocks: Vec<&str> = section.split("```sh\n").skip(1).map(|rest| rest.split("```").next().unwrap()).collect();
     let [dev, process, requests] = blocks[..] else { panic!("one block for each terminal: {blocks:?}") };
@@ -192,7 +189,7 @@ fn daemons_start_with_client_config_in_environment() {
 
 #[test]
 fn configuration_page_lists_every_daemon_flag() {
-    let page = document("docs/configuration.md");
+    let page = read_project_file("docs/configuration.md");
     for daemon in ["server", "agent", "dev"] {
         let help = text(&run(Command::new(FAIRLEAD).args([daemon, "-h"]), "").stdout);
         let options = help.lines().filter(|line| line.starts_with("  -") || line.starts_with("      --"));

@@ -18,3 +18,13 @@ pub fn current_test_name() -> String {
     assert_ne!(name, "main", "not called on a test's thread");
     name
 }
+
+/// Reads a file by its path in the repository. With `include_str!`, a change to it would compile the test again.
+///
+/// # Panics
+/// The file cannot be read.
+#[must_use]
+pub fn read_project_file(path: &str) -> String {
+    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
+    std::fs::read_to_string(root.join(path)).expect(path)
+}

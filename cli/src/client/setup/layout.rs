@@ -123,7 +123,7 @@ mod tests {
 
     #[test]
     fn unit_files_are_those_of_the_package() {
-        let list = include_str!("../../../../deploy/package/files");
+        let list = fairlead_testkit::read_project_file("deploy/package/files");
         let places = list.lines().filter_map(|line| line.split_whitespace().nth(1));
         let packaged: Vec<_> = places.filter_map(|place| place.strip_prefix("usr/lib/")).collect();
         assert_eq!(packaged, UNIT_FILES.map(|(path, _)| path));

@@ -160,7 +160,7 @@ mod tests {
 
     #[test]
     fn topics_match_sections_in_checks_md() {
-        let document = include_str!("../../../../../docs/CHECKS.md");
+        let document = fairlead_testkit::read_project_file("docs/CHECKS.md");
         let anchor = |line: &str| line.strip_prefix("### ").map(|title| title.to_lowercase().replace(' ', "-"));
         let sections: BTreeSet<String> = document.lines().filter_map(anchor).collect();
         let topics: BTreeSet<String> = topic::ALL.iter().map(|name| (*name).to_owned()).collect();
