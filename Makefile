@@ -10,7 +10,8 @@ STAGE := deploy/build/stage.sh
 PORTABLE := deploy/build/portable.sh
 # Crates that must also build alone, without the features that the rest of the workspace enables.
 STANDALONE := proto kube server-machine server-dns agent-plan
-PROFILE ?= release
+# The build that the suites test: dev, quick or release. Packages and published figures default to the last.
+PROFILE ?= $(if $(filter test-package bench-pods,$(MAKECMDGOALS)),release,quick)
 ARCHES ?= x86_64 aarch64
 # Only `dist` cross-compiles. With this variable, the other targets would build one program and use another.
 unexport ARCH

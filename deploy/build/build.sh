@@ -1,15 +1,18 @@
 #!/usr/bin/env bash
 # Builds the fairlead binary.
-# Usage: build.sh demo|dev|release [CARGO-ARGUMENT…]
+# Usage: build.sh demo|dev|quick|release [CARGO-ARGUMENT…]
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-profile=${1:?usage: build.sh demo|dev|release [CARGO-ARGUMENT…]}
+profile=${1:?usage: build.sh demo|dev|quick|release [CARGO-ARGUMENT…]}
 shift
 if [ "$profile" = demo ]; then
   # A first build is the longest wait of a new user, and the demo needs no speed.
   deploy/build/rocksdb.sh
   CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 \
     exec cargo build --locked --package fairlead --bin fairlead --no-default-features "$@"
+elif [ "$profile" = quick ]; then
+  deploy/build/rocksdb.sh
+  exec cargo build --profile quick --locked --package fairlead --bin fairlead "$@"
 elif [ "$profile" != dev ]; then
   if [ -z "${FAIRLEAD_COMMIT:-}" ] && [ -e .git ] && [ -n "$(git status --porcelain --untracked-files=no)" ]; then
     FAIRLEAD_COMMIT=$(git rev-parse --short=12 HEAD)-dirty

@@ -1,5 +1,5 @@
 #!/usr/bin/env bash
-# Builds another version of this program. Usage: version.sh later|earlier PROFILE FILE [COMMIT]    (dev or release; the program goes to FILE)
+# Builds another version of this program. Usage: version.sh later|earlier PROFILE FILE [COMMIT]    (dev, quick or release; the program goes to FILE)
 # later: this tree with the next version number, to upgrade to. earlier: COMMIT, to upgrade from; built once.
 # Dependencies are those of the build before; what that put into the target folder is put back.
 set -euo pipefail
@@ -42,7 +42,7 @@ awk '/^\[/ { is = /^\[profile/ } is' Cargo.toml > "$copy/profiles.toml"
 awk '/^\[/ { is = /^\[profile/ } !is' "$copy/Cargo.toml" > "$copy/Cargo.toml.new"
 mv "$copy/Cargo.toml.new" "$copy/Cargo.toml"
 link=()
-[ "$profile" = dev ] || link=(deploy/build/portable.sh)
+[ "$profile" != release ] || link=(deploy/build/portable.sh)
 # The selection of build.sh gives the dependencies the same features. Earlier trees may lack its test.
 selection=(--package fairlead)
 [ "$which $profile" != "later dev" ] || selection=(--workspace --bin fairlead --test tidy)
