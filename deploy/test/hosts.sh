@@ -20,7 +20,7 @@ net=10.77.0
 # What a server of Debian has, what an agent calls, and what tests look with. No network is needed on the hosts.
 packages=systemd,systemd-sysv,dbus,systemd-resolved,openssh-server,sudo,python3,python3-apt,zstd,ca-certificates,kmod,procps
 packages+=,iproute2,iptables,nftables,ipset,ipvsadm,conntrack,iputils-ping,curl,bind9-dnsutils,libstdc++6
-hierarchies() { local one; for one in systemd unified memory pids cpu; do [ ! -d /sys/fs/cgroup/$one ] || echo /sys/fs/cgroup/$one; done; }
+. "$(dirname "$0")/cgroups.sh"
 die() { echo "hosts.sh: $*" >&2; exit 1; }
 number() { [[ ${1:-} =~ ^flh[1-9]$ ]] && [ -d "$run/$1" ] || die "no host is called ${1:-}: $(names)"; echo "${1#flh}"; }
 names() { local one; for one in "$run"/flh?; do [ ! -d "$one" ] || basename "$one"; done | xargs; }

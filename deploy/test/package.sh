@@ -12,7 +12,7 @@ host=192.0.2.10 name=flpkg out=flpkg-out
 run=$(mktemp -d)
 pid="" leader="" failed=0 held=0
 
-hierarchies() { local one; for one in systemd unified memory pids cpu; do [ ! -d /sys/fs/cgroup/$one ] || echo /sys/fs/cgroup/$one; done; }
+. deploy/test/cgroups.sh
 # What ends is the container and what runs in its namespace, by number.
 down() {
   [ -z "$pid" ] || kill -9 "$pid" $leader 2> /dev/null || true
