@@ -16,10 +16,17 @@ while getopts m:t:w: option; do
 done
 shift $((OPTIND - 1))
 [ $# -gt 0 ] || { sed -n '2,6s/^# //p' "$0" >&2; exit 125; }
-if ! { command -v qemu-system-x86_64 && command -v cpio && command -v busybox; } > /dev/null || [ "$(uname -m)" != x86_64 ]; then
+if ! { command -v cpio && command -v busybox; } > /dev/null || [ "$(uname -m)" != x86_64 ]; then
   echo "qemu.sh: this needs an x86-64 machine, and: deploy/build/packages.sh qemu" >&2
   exit 125
 fi
+
+# qemu is unpacked and not installed, because its packages conflict with a qemu-utils of another version.
+emulator=$("$(dirname "$0")/../build/unpack-suite.sh" qemu bookworm qemu-system-x86)/root
+libraries=$emulator/lib/x86_64-linux-gnu
+export QEMU_MODULE_DIR=$emulator/usr/lib/x86_64-linux-gnu/qemu
+qemu=("$libraries/ld-linux-x86-64.so.2" --library-path "$libraries:$emulator/usr/lib/x86_64-linux-gnu"
+  "$emulator/usr/bin/qemu-system-x86_64" -L "$emulator/usr/share/qemu" -L "$emulator/usr/share/seabios")
 
 kernel=$("$(dirname "$0")/../build/unpack-suite.sh" kernel bookworm linux-image-amd64)/root
 release=$(basename "$kernel"/lib/modules/*)
@@ -72,9 +79,10 @@ chmod 755 "$desk/initrd/init"
 (cd "$desk/initrd" && find . | cpio --quiet --create --format=newc) > "$desk/initrd.cpio"
 
 share() { echo "local,mount_tag=$1,path=${2//,/,,},security_model=none,multidevs=remap"; }
-timeout --kill-after=5 "$limit" qemu-system-x86_64 -machine q35 -cpu max -m "$memory" -nic none -no-reboot \
+# Newer vector instructions are slow to emulate. With random addresses, qemu would translate a program at each start.
+timeout --kill-after=5 "$limit" "${qemu[@]}" -machine q35 -cpu Nehalem -m "$memory" -nic none -no-reboot \
   -display none -monitor none -serial stdio -kernel "$kernel/boot/vmlinuz-$release" -initrd "$desk/initrd.cpio" \
-  -append 'console=ttyS0 loglevel=0 panic=-1 mitigations=off' -virtfs "$(share host /),readonly=on" \
+  -append 'console=ttyS0 loglevel=0 panic=-1 mitigations=off norandmaps init_on_alloc=0' -virtfs "$(share host /),readonly=on" \
   -virtfs "$(share status "$desk/status")" -virtfs "$(share folder "$folder")" < /dev/null &
 guest=$! ended=0
 wait "$guest" || ended=$?
