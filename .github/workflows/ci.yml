@@ -21,7 +21,7 @@ jobs:
       # The tests create network namespaces and containers.
       options: --privileged --init
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@v6
         with:
           # The releases are built from the history.
           fetch-depth: 0
