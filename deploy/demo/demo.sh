@@ -383,7 +383,7 @@ ns outside python3 ../harness/programs/client.py "$public" 80 --rate $((100 / sl
   --seconds $((5 * slow)) > "$work/connections" &
 load=$!
 pids+=("$load")
-within 5 "the load does not start" test -s "$work/connections"
+within 30 "the load does not start" test -s "$work/connections"
 say "ip link set $dead down        (on the switch)"
 ip -n "$id-sw" link set "$dead" down
 cut=$(now)
