@@ -16,7 +16,11 @@ ARCHES ?= x86_64 aarch64
 # Only `dist` cross-compiles. With this variable, the other targets would build one program and use another.
 unexport ARCH
 PROGRAM := $(TARGET)/$(if $(filter dev,$(PROFILE)),debug,$(PROFILE))/fairlead
-RELEASED_COMMIT = $(shell awk '/^[0-9]/ && $$2 != "-" {commit = $$2} END {print commit}' cli/tests/compatibility/releases.txt)
+# The release whose cluster `test-deploy` upgrades.
+RELEASE ?= $(shell awk '/^[0-9]/ && $$2 != "-" {name = $$1} END {print name}' cli/tests/compatibility/releases.txt)
+RELEASED_COMMIT = $(shell awk '$$1 == "$(RELEASE)" {print $$2}' cli/tests/compatibility/releases.txt)
+# `jepsen` keeps its builds of the releases in the same place.
+RELEASED_PROGRAM = $(dir $(PROGRAM))$(RELEASE).bin
 WITH_BASELINE := $(if $(BASELINE),--baseline $(BASELINE))
 # Runs a Python module of this checkout, without leaving bytecode in it.
 MODULE := python3 -B -m
@@ -52,8 +56,8 @@ test-deploy: ## test the Ansible collection on Debian hosts under load (needs ro
 	@$(PREPARE) build run hosts
 	@$(BUILD) $(PROFILE)
 	$(if $(SHORT),,@deploy/build/version.sh later $(PROFILE) $(TARGET)/newer.bin)
-	$(if $(SHORT),,@deploy/build/version.sh earlier $(PROFILE) $(TARGET)/released.bin $(RELEASED_COMMIT))
-	@RELEASED=$(TARGET)/released.bin deploy/test/deploy.sh $(PROGRAM) $(if $(SHORT),,$(TARGET)/newer.bin)
+	$(if $(SHORT),,@deploy/build/version.sh earlier $(PROFILE) $(RELEASED_PROGRAM) $(RELEASED_COMMIT))
+	@RELEASED=$(RELEASED_PROGRAM) deploy/test/deploy.sh $(PROGRAM) $(if $(SHORT),,$(TARGET)/newer.bin)
 
 test-hosts: ## test each data plane with Docker, Podman, firewalls and unusual networks (needs root; SHORT=1, PROFILE=dev, ONLY=ufw, MODES=ipvs)
 	@$(PREPARE) build run vm host-profiles $(if $(SHORT),,qemu)

@@ -3,7 +3,7 @@
 # asked all the while: requests sent and failed are counted in each phase. The exit status is 0 only if all held; nothing is left.
 # Usage: deploy.sh FAIRLEAD [NEWER]    the program, and one of a later version, to which it is upgraded
 # SHORT=1: three hosts; site, traffic and names, units that are restarted, reset, the tutorial. Otherwise six, and everything else.
-# RELEASED=FILE: the program of the latest release, whose cluster the full form upgrades.
+# RELEASED=FILE: the program of a release, from version.sh, whose cluster the full form upgrades.
 # PHASES="a b": only these, for trying. KEEP=1: the hosts stay up (hosts.sh down). REPORT=FILE: the report as JSON.
 set -euo pipefail
 fairlead=$(realpath -m "${1:?usage: deploy.sh FAIRLEAD [NEWER]}")

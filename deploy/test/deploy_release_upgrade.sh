@@ -6,7 +6,8 @@
 # Packs the released program with its own units, settings and maintainer scripts.
 build_released_package() {
   local commit tree=$run/released
-  commit=$(awk '/^[0-9]/ && $2 != "-" {commit = $2} END {print commit}' ../../cli/tests/compatibility/releases.txt)
+  # version.sh has noted the program's commit beside it.
+  commit=$(cat "$released.is")
   git clone --quiet --shared --no-checkout ../.. "$tree"
   git -C "$tree" checkout --quiet "$commit"
   # The tarball script of 0.3.0 would refuse a development build.
@@ -154,7 +155,7 @@ go_back_to_snapshot() {
 phase_release_upgrade() {
   local host before
   step "a lone binary of the latest release"
-  [ -x "$released" ] || fail "set RELEASED to the program of the latest release"
+  [ -x "$released" ] || fail "set RELEASED to a program that version.sh has built from a release"
   build_packages
   build_released_package
   copy_tarball flh3 ../.. "$run/fairlead" current
