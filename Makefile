@@ -25,12 +25,17 @@ WITH_BASELINE := $(if $(BASELINE),--baseline $(BASELINE))
 # Runs a Python module of this checkout, without leaving bytecode in it.
 MODULE := python3 -B -m
 CONTROL_PLANE_BENCH := $(MODULE) deploy.bench.control_plane $(FAIRLEAD) $(TARGET)/release/examples $(WITH_BASELINE)
+SUITES := test-dns test-failover test-hosts test-tools test-ui
+SELECTION = $(if $(SHORT),--short) $(if $(ONLY),--only '$(ONLY)') $(if $(MODES),--modes $(MODES)) $(if $(JOBS),--jobs $(JOBS))
+# Results count only for the sources that they were obtained with.
+RECORD ?= $(TARGET)/test-all/$(PROFILE)-$(shell { git rev-parse HEAD; git diff HEAD; } | sha256sum | cut -c 1-12).jsonl
+SAMPLE_SEED ?= $(shell git rev-parse HEAD)
 # Tests and benchmarks reuse ports, so they must not remember each other's servers.
 export FAIRLEAD_MEMBER_CACHE := off
 
 .DEFAULT_GOAL := help
-.PHONY: help demo test check test-deploy test-dns test-failover test-hosts test-tools test-ui record-differential fuzz build deb \
-	tarball dist docs test-api test-package bench bench-programs bench-control-plane bench-kubernetes bench-growth bench-store bench-dataplane bench-dns \
+.PHONY: help demo test check test-all test-core test-deploy $(SUITES) record-differential fuzz build deb \
+	tarball dist docs manual build-tests test-api test-package bench bench-programs bench-control-plane bench-kubernetes bench-growth bench-store bench-dataplane bench-dns \
 	bench-failover record-failover bench-pods bench-ui jepsen jepsen-smoke lint lint-rust lint-other rocksdb clean
 
 help: ## list the targets
@@ -49,8 +54,25 @@ test: ## run all tests (needs root; FILTER='test(dns)' selects tests; SHORT=1 sk
 	@deploy/build/conda.sh grpcurl > /dev/null || echo "make: grpcurl is not available, so the tests that use it will fail" >&2
 	@deploy/build/test.sh $(if $(SKIP_UNIT),integration,all)
 
+# Includes the examples, so that CI lints them.
+build-tests:
+	@$(PREPARE) build
+	@RUSTC_WRAPPER=$${RUSTC_WRAPPER-$(CURDIR)/deploy/build/rustc-wrapper.sh} $(BUILD) dev --tests --examples
+
 check: lint ## run the format check, linters and unit tests (does not need root)
 	@$(STAGE) "unit tests" deploy/build/test.sh unit
+
+test-all: ## run every test and scenario, continue where the last run stopped, and print one table (needs root and hours; ONLY='hosts/*')
+	@$(PREPARE) build
+	@$(BUILD) dev --bins
+	@$(BUILD) $(PROFILE)
+	@$(MODULE) deploy.test $(PROGRAM) $(SELECTION) --record $(RECORD)
+
+test-core: ## run the scenarios that CI always runs, with the dev build (needs root; SAMPLE=MINUTES adds others, chosen by the commit)
+	@$(PREPARE) build
+	@$(MODULE) unittest --quiet deploy.test.test_runner
+	@$(BUILD) dev --bins
+	@$(MODULE) deploy.test $(TARGET)/debug/fairlead --short $(SELECTION) $(if $(SAMPLE),--sample $(SAMPLE) --sample-seed '$(SAMPLE_SEED)')
 
 test-deploy: ## test the Ansible collection on Debian hosts under load (needs root; SHORT=1 uses three hosts; PROFILE=dev builds faster)
 	@$(PREPARE) build run hosts
@@ -60,31 +82,16 @@ test-deploy: ## test the Ansible collection on Debian hosts under load (needs ro
 	@RELEASED=$(RELEASED_PROGRAM) deploy/test/deploy.sh $(PROGRAM) $(if $(SHORT),,$(TARGET)/newer.bin)
 
 test-hosts: ## test each data plane with Docker, Podman, firewalls and unusual networks (needs root; SHORT=1, PROFILE=dev, ONLY=ufw, MODES=ipvs)
-	@$(PREPARE) build run vm host-profiles $(if $(SHORT),,qemu)
-	@$(BUILD) $(PROFILE)
-	@$(MODULE) deploy.test.hosts $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY)) $(if $(MODES),--modes $(MODES))
-
 test-dns: ## test DNS with glibc, musl, nginx, HAProxy, systemd-resolved, Docker and Podman (needs root; SHORT=1, PROFILE=dev, ONLY=musl)
-	@$(PREPARE) build run host-profiles dns-clients
-	@$(BUILD) $(PROFILE)
-	@$(MODULE) deploy.test.dns $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY))
-
 test-tools: ## test Helm, Traefik, kube-proxy and other tools, and the recipes (needs root; SHORT=1, PROFILE=dev, ONLY=traefik)
-	@$(PREPARE) build run tools $(if $(if $(ONLY),,$(SHORT)),,databases host-profiles recipes)
-	@$(BUILD) $(PROFILE)
-	@$(MODULE) deploy.test.tools $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY))
-
 test-failover: ## test dead hosts, dead backends and LoadBalancer addresses (needs root; SHORT=1, PROFILE=dev, ONLY=drain, MODES=ipvs, SEEDS=1-200, JOBS=4)
-	@$(PREPARE) build run vm hosts failover
-	@$(BUILD) $(PROFILE)
-	@$(MODULE) deploy.test.failover $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY)) $(if $(MODES),--modes $(MODES)) \
-		$(if $(SEEDS),--seeds $(SEEDS)) $(if $(JOBS),--jobs $(JOBS))
-
 test-ui: ## test `fairlead ui` in headless Chromium against a real cluster (needs root; SHORT=1, PROFILE=dev, ONLY=outages, SCREENSHOTS=DIR)
-	@$(PREPARE) build run browser
+$(SUITES): test-%:
+	@$(PREPARE) build
 	@$(BUILD) $(PROFILE)
-	@$(MODULE) deploy.test.ui $(PROGRAM) $(if $(SHORT),--short) $(if $(ONLY),--only $(ONLY)) \
-		$(if $(SCREENSHOTS),--screenshots $(SCREENSHOTS))
+	@$(MODULE) deploy.test.$* $(PROGRAM) $(SELECTION) $(SUITE_FLAGS)
+test-failover test-hosts: SUITE_FLAGS = $(if $(SEEDS),--seeds $(SEEDS))
+test-ui: SUITE_FLAGS = $(if $(SCREENSHOTS),--screenshots $(SCREENSHOTS))
 
 record-differential: ## record kube-apiserver's answers for the differential test (ONLY selects modules of cli/tests/differential/cases)
 	@$(PREPARE) differential
@@ -116,6 +123,10 @@ dist: ## build the tarball, .deb, .rpm, OCI archive, SBOM and checksums in targe
 docs: ## render the manual in target/manual and the Rust API in target/doc; warnings and broken links are errors
 	@$(PREPARE) build
 	@deploy/build/docs.sh
+
+manual: ## render only the manual
+	@$(PREPARE) build
+	@deploy/build/docs.sh manual
 
 test-api: ## compare the Rust API with the releases' by cargo-semver-checks, and find needless exports
 	@$(PREPARE) build
@@ -175,7 +186,7 @@ record-failover: ## pull a host's plug and redraw the README's recording (needs 
 	@$(MODULE) deploy.bench.failover.recording $(FAIRLEAD) docs/images/pulled-plug.svg
 
 bench-pods: ## benchmark the pod network against hand-made routes and Swarm's overlay (needs root; PROFILE=dev builds faster)
-	@$(PREPARE) build run host-profiles qemu bench-pods
+	@$(PREPARE) build
 	@$(BUILD) $(PROFILE)
 	@$(MODULE) deploy.test.hosts.bench_pods $(PROGRAM) --modes $(or $(MODES),nftables) --jobs 1
 
@@ -189,8 +200,7 @@ jepsen: ## run the fault-injection scenarios and mutants (needs root; PROFILE=de
 	@deploy/build/jepsen.sh $(PROFILE) $(if $(FULL),full,short)
 
 jepsen-smoke: ## run three fault-injection scenarios with a fixed seed and the dev build (needs root)
-	@$(PREPARE) build run jepsen
-	@deploy/build/jepsen.sh dev smoke
+	@$(MAKE) --no-print-directory test-core ONLY=jepsen/crash,jepsen/partition,jepsen/power
 
 lint: ## run rustfmt, script linters, clippy, licence checks and ansible-lint (SHORT=1 does not check that crates build alone)
 	@$(PREPARE) build lint
@@ -205,6 +215,7 @@ ifndef SHORT
 endif
 
 lint-other:
+	@$(PREPARE) lint
 	@$(STAGE) rustfmt cargo fmt --all --check
 	@$(STAGE) "script linters" deploy/build/lint-scripts.sh
 	@$(STAGE) actionlint "$$(deploy/build/conda.sh actionlint)/bin/actionlint"

@@ -13,7 +13,7 @@ jobs:
     strategy:
       fail-fast: false
       matrix:
-        command: [.ci/run, make test, make test-api]
+        command: [.ci/run, make lint docs, make test, make test-api]
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:

@@ -1,7 +1,7 @@
 #!/usr/bin/env bash
 # Builds the program, an earlier one, a build with broken behaviours, and the harness; runs every scenario, and looks for mutants.
-# Usage: jepsen.sh PROFILE smoke|short|full    PROFILE: release, or dev (what the tests use: sooner built, slower). SEED overrides
-# the seed, STORE the folder of the runs. smoke: three scenarios from a fixed seed, always with the tests' build.
+# Usage: jepsen.sh PROFILE short|full    PROFILE: quick, release, or dev (what the tests use: sooner built, slower). SEED overrides
+# the seed, STORE the folder of the runs.
 set -euo pipefail
 cd "$(dirname "$0")/../.."
 profile=$1 form=$2
@@ -9,11 +9,6 @@ target=${CARGO_TARGET_DIR:-target} store=${STORE:-store} seed=${SEED:-$(date +%s
 folder=$profile
 [ "$profile" != dev ] || folder=debug
 kubectl=$(deploy/build/kubectl.sh)/1.34/kubectl
-if [ "$form" = smoke ]; then
-  deploy/build/build.sh dev --bins
-  exec "$target/debug/fairlead-jepsen" run crash partition power --fairlead "$target/debug/fairlead" --kubectl "$kubectl" \
-    --seconds 16 --seed "${SEED:-2}" --store "$store"
-fi
 # The broken build first: its file is replaced by the sound one's.
 deploy/build/build.sh dev --features fairlead/mutants
 mkdir -p "$target/mutants"

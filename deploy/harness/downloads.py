@@ -7,8 +7,6 @@ from pathlib import Path
 
 from deploy.harness.system import DEPLOY
 
-# Debian unstable changes daily and may need an archive key that this system does not have.
-OPTIONAL_SUITES = {"unstable"}
 ENGINE_PACKAGES = ("docker.io", "docker-cli", "podman", "netavark", "runc")
 
 
@@ -31,22 +29,16 @@ def conda_program(pins: str, name: str) -> Path:
 @functools.cache
 def debian_engines(suite: str) -> Path | None:
     """Returns the container engines of a Debian release, as the tools of a sandbox."""
-    return _from_debian("engines", suite, "unpack-suite.sh", "engines", suite, *ENGINE_PACKAGES)
+    return _fetch("unpack-suite.sh", "engines", suite, *ENGINE_PACKAGES)
 
 
 @functools.cache
 def debian_nft(suite: str) -> Path | None:
     """Returns the nft of a Debian release, as the tools of a sandbox."""
-    if not (directory := _from_debian("nft", suite, "newer-nft.sh", suite)):
+    if not (directory := _fetch("newer-nft.sh", suite)):
         return None
     print(f"Debian {suite}: {subprocess.check_output([directory / 'nft', '--version'], text=True).strip()}")
     return directory.parent
-
-
-def _from_debian(what: str, suite: str, script: str, *arguments: str) -> Path | None:
-    if not (directory := _fetch(script, *arguments)) and suite not in OPTIONAL_SUITES:
-        sys.exit(f"error: could not fetch {what} from Debian {suite}")
-    return directory
 
 
 def _fetch(script: str, *arguments: str) -> Path | None:

@@ -12,13 +12,19 @@ NO_NFTABLES = {"ipvs": "the user-mode kernel that provides IPVS has no nftables 
 
 Function = TypeVar("Function", bound=Callable[..., None])
 
+# Gets an empty directory and the names of the scenarios that will run. It can download what they need, which a sandbox
+# cannot. If it creates `bin` in the directory, that becomes the sandboxes' TOOLS_ROOT.
+Prepare = Callable[[Path, list[str]], None]
+
 
 @dataclass(frozen=True)
 class Download:
-    """Tools for one scenario's sandbox. If `fetch` returns None, the scenario is reported as not run."""
+    """Tools for one scenario's sandbox. If `fetch` returns None, the scenario fails."""
 
     description: str
     fetch: Callable[[], Path | None]
+    # False for programs that change daily, and could therefore fail a commit that is not at fault.
+    is_pinned: bool = True
 
 
 @dataclass(frozen=True)
@@ -27,23 +33,25 @@ class Scenario:
     # Takes the suite's type of Case.
     run: Callable[[Any], None]
     modes: Sequence[str] = MODES
-    # The modes that --short runs.
-    short: Sequence[str] = ()
-    # Makes --short say that it has left the scenario out.
-    slow: bool = False
     # {mode: reason} for the modes in which it cannot run.
     excluded: Mapping[str, str] = field(default_factory=dict)
     # The modes that run in another kernel, and the script in deploy/vm that starts it.
     vm_modes: Sequence[str] = ("ipvs",)
     vm_script: str = "run.sh"
     download: Download | None = None
+    # Purposes for deploy/build/packages.sh, besides those of the suite.
+    packages: Sequence[str] = ()
 
 
 @dataclass
 class Suite:
+    name: str
     case_type: type[Case]
-    # Whether the report ends with a table of scenarios and modes.
-    has_table: bool = False
+    # Purposes for deploy/build/packages.sh.
+    packages: Sequence[str]
+    # How much of a CPU a case needs, so that it meets its deadlines.
+    cpus: float = 0.5
+    prepare: Prepare | None = None
     scenarios: dict[str, Scenario] = field(default_factory=dict)
 
     def register(

@@ -27,7 +27,9 @@ def build_tools(directory, _scenarios):
     shutil.copytree(resolved, directory / "resolved", symlinks=True)
 
 
+SUITE.prepare = build_tools
+
 if __name__ == "__main__":
-    runner = Runner(SUITE, __doc__)
+    runner = Runner([SUITE], __doc__)
     runner.parse_arguments()
-    sys.exit(runner.run(build_tools))
+    sys.exit(runner.run())

@@ -31,15 +31,13 @@ OUTSIDE_ADDRESS = INTERNET[4]
 OWN_DOMAIN, PRINTER_ADDRESS = "lan.example.org", "10.0.0.9"
 OUTSIDE_DOMAINS = {"example.com": OUTSIDE_ADDRESS, f"printer.{OWN_DOMAIN}": PRINTER_ADDRESS}
 
-SUITE = Suite(HostCase)
+SUITE = Suite("dns", HostCase, packages=["host-profiles", "dns-clients"])
 _numbers = itertools.count()
 
 
-def scenario(name, summary, modes=("nftables",), slow=False, **arguments):
-    """Registers a function that takes a Lab and `arguments`. --short leaves out a `slow` scenario."""
-    short_modes = () if slow else modes
-    fields = {"modes": modes, "short": short_modes, "slow": slow}
-    return SUITE.register(name, summary, lambda function, case: function(Lab(case), **arguments), **fields)
+def scenario(name, summary, modes=("nftables",), **arguments):
+    """Registers a function that takes a Lab and `arguments`."""
+    return SUITE.register(name, summary, lambda function, case: function(Lab(case), **arguments), modes=modes)
 
 
 def full_name(service):

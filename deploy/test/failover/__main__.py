@@ -23,11 +23,14 @@ def prepare(_directory, names):
         random_faults.open_log_directory()
 
 
+SUITE.prepare = prepare
+
 if __name__ == "__main__":
-    runner = Runner(SUITE, __doc__, jobs_per_cpu=1)
+    runner = Runner([SUITE], __doc__)
     runner.parser.add_argument("--seeds", type=seed_list, metavar="FIRST-LAST,...")
     if seeds := runner.parse_arguments().seeds:
         SUITE.scenarios.clear()
+        runner.arguments.only = runner.arguments.only or "*"
         random_faults.register_batches(seeds)
         runner.guest_flags.append("--seeds=" + ",".join(map(str, seeds)))
-    sys.exit(runner.run(prepare))
+    sys.exit(runner.run())

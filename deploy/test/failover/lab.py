@@ -28,7 +28,7 @@ from deploy.test.dns.queries import dig
 from deploy.test.failover.neighbours import mac_address, responders
 from deploy.test.hosts.case import LAN, SERVICE_RANGE, HostCase
 
-SUITE = Suite(HostCase, has_table=True)
+SUITE = Suite("failover", HostCase, packages=["hosts", "failover"])
 BACKEND_PORT = 8080
 PUBLIC = Subnet("192.0.2.0/24", "2001:db8:e::/64")
 HEADLESS_NAME = "headless.default.svc.cluster.local"
@@ -37,9 +37,9 @@ WELL_WITHIN_GRACE_SECONDS = 30
 NOT_IN_IPVS = {"ipvs": "does not depend on the data plane, and the user-mode kernel that provides IPVS is slow"}
 
 
-def scenario(name, summary, short=(), excluded=None, nodes=3, **arguments):
+def scenario(name, summary, excluded=None, nodes=3, **arguments):
     """Registers a function that takes a Lab and `arguments`."""
-    fields = {"short": short, "excluded": excluded or {}}
+    fields = {"excluded": excluded or {}}
     return SUITE.register(name, summary, lambda function, case: function(Lab(case, nodes), **arguments), **fields)
 
 

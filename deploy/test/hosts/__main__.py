@@ -13,8 +13,9 @@ from deploy.test.hosts.catalog import SUITE
 from deploy.test.hosts.profiles import pod_lifecycle  # the package registers the profiles
 
 if __name__ == "__main__":
-    runner = Runner(SUITE, __doc__)
+    runner = Runner([SUITE], __doc__)
     runner.parser.add_argument("--seeds", type=seed_list, metavar="FIRST-LAST,...")
     if seeds := runner.parse_arguments().seeds:
         pod_lifecycle.register_only(seeds)
+        runner.arguments.only = runner.arguments.only or "*"
     sys.exit(runner.run())

@@ -22,7 +22,7 @@ from deploy.test.hosts.engines import IMAGE, Docker, labels
 from deploy.test.hosts.pods import address_of, create_network, range_of
 from deploy.test.hosts.profiles.pod_network import only_emulated, start
 
-SUITE = Suite(HostCase, has_table=True)
+SUITE = Suite("bench", HostCase, packages=["host-profiles", "bench-pods"])
 # The machine's speed changes from second to second, so transfers are short and many.
 BYTES, TRANSFERS = "256M", 100
 # An emulated processor encrypts slowly.
@@ -194,9 +194,7 @@ def benchmark_wireguard(case):
 
 
 if __name__ == "__main__":
-    SUITE.scenarios["pods"] = Scenario(
-        "the pod network's figures", benchmark, short=("nftables",), excluded=NO_NFTABLES
-    )
+    SUITE.scenarios["pods"] = Scenario("the pod network's figures", benchmark, excluded=NO_NFTABLES)
     SUITE.scenarios["wireguard"] = Scenario(
         "WireGuard's throughput, in Debian's kernel",
         benchmark_wireguard,
@@ -204,6 +202,6 @@ if __name__ == "__main__":
         vm_modes=MODES,
         vm_script="qemu.sh",
     )
-    runner = Runner(SUITE, __doc__)
+    runner = Runner([SUITE], __doc__)
     runner.parse_arguments()
     sys.exit(runner.run())

@@ -7,24 +7,26 @@ from deploy.harness.downloads import conda_prefix, debian_engines, debian_nft
 from deploy.harness.suite import MODES, Download, Suite
 from deploy.test.hosts.case import HostCase
 
-SUITE = Suite(HostCase, has_table=True)
+SUITE = Suite("hosts", HostCase, packages=["host-profiles", "vm"])
 PROFILES = SUITE.scenarios
 
 
-def profile(name, summary, short=(), excluded=None, nft_suite=None, vm_modes=("ipvs",), **arguments):
+def profile(name, summary, excluded=None, nft_suite=None, vm_modes=("ipvs",), **arguments):
     """Registers a function that takes a HostCase and `arguments`.
 
     `nft_suite` is the Debian release whose nft comes first in PATH.
     """
-    download = nft_suite and Download(f"the nft of Debian {nft_suite}", partial(debian_nft, nft_suite))
-    fields = {"short": short, "excluded": excluded or {}, "vm_modes": vm_modes, "download": download}
+    download = nft_suite and Download(
+        f"the nft of Debian {nft_suite}", partial(debian_nft, nft_suite), is_pinned=nft_suite != "unstable"
+    )
+    fields = {"excluded": excluded or {}, "vm_modes": vm_modes, "download": download}
     return SUITE.register(name, summary, lambda function, case: function(case, **arguments), **fields)
 
 
 def _on_newer_engines(known):
-    download = Download("the engines of Debian unstable", partial(debian_engines, "unstable"))
+    download = Download("the engines of Debian unstable", partial(debian_engines, "unstable"), is_pinned=False)
     excluded = {**known.excluded, "ipvs": "the user-mode kernel runs only Debian 12's engines"}
-    return replace(known, short=(), excluded=excluded, download=download)
+    return replace(known, excluded=excluded, download=download)
 
 
 def with_newer_engines(*names):

@@ -38,7 +38,9 @@ def collect_tools(directory: Path, selected: list[str]) -> None:
     shutil.copytree(DEPLOY.parent / "docs", directory / "docs")
 
 
+SUITE.prepare = collect_tools
+
 if __name__ == "__main__":
-    runner = Runner(SUITE, __doc__)
+    runner = Runner([SUITE], __doc__)
     runner.parse_arguments()
-    sys.exit(runner.run(collect_tools))
+    sys.exit(runner.run())

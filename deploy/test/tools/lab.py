@@ -26,20 +26,20 @@ from deploy.test.tools.machine import Machine
 ERROR_LINE = re.compile(r"^[EF]\d{4} |\[(ERROR|FATAL)\]|\b(ERR|FTL)\b|(?i:failed to (list|watch))")
 _COLOUR = re.compile(r"\x1b\[[0-9;]*m")
 
-SUITE = Suite(HostCase)
+SUITE = Suite("tools", HostCase, packages=["tools"])
 # {name: function that adds to the directory that becomes TOOLS_ROOT}
 PREPARATIONS = {}
 
 
-def scenario(name, summary, *, machines=0, containers=False, slow=False, prepare=None, **arguments):
+def scenario(name, summary, *, machines=0, containers=False, recipe=False, prepare=None, **arguments):
     """Registers a function that takes a Lab and `arguments`.
 
     With `containers`, the agent of each machine uses the Docker daemon that the scenario starts on that machine.
-    `prepare` runs outside the sandbox, where it can download programs. --short leaves out a `slow` scenario.
+    `prepare` runs outside the sandbox, where it can download programs. A `recipe` gets the packages of all recipes.
     """
     if prepare:
         PREPARATIONS[name] = prepare
-    fields = {"modes": ("nftables",), "short": () if slow else ("nftables",), "slow": slow}
+    fields = {"modes": ("nftables",), "packages": ("databases", "host-profiles", "recipes") if recipe else ()}
     return SUITE.register(
         name, summary, lambda function, case: function(Lab(case, machines, containers), **arguments), **fields
     )

@@ -12,8 +12,7 @@ from deploy.test.ui import appearance, scenarios  # noqa: F401 - registers the s
 from deploy.test.ui.lab import SUITE
 
 if __name__ == "__main__":
-    # A browser and a cluster keep a CPU busy.
-    runner = Runner(SUITE, __doc__, jobs_per_cpu=1)
+    runner = Runner([SUITE], __doc__)
     runner.parser.add_argument("--screenshots", type=Path, metavar="DIR")
     if screenshots := runner.parse_arguments().screenshots:
         appearance.save_screenshots_in(screenshots)

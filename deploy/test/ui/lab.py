@@ -24,11 +24,12 @@ from deploy.test.ui.page import Page
 from deploy.test.ui.ui_process import UiProcess
 
 ADMINISTRATOR = BOOTSTRAP / "admin.yaml"
-SUITE = Suite(HostCase)
+# A browser and a cluster keep a CPU busy.
+SUITE = Suite("ui", HostCase, packages=["browser"], cpus=1)
 
 
-def scenario(name, summary, slow=False):
-    """Registers a function that takes a Lab with a running, empty cluster. --short leaves out a `slow` one."""
+def scenario(name, summary):
+    """Registers a function that takes a Lab with a running, empty cluster."""
 
     def call(function, case):
         lab = Lab(case)
@@ -38,8 +39,7 @@ def scenario(name, summary, slow=False):
             function(lab, lab.page)
             lab.page.expect_clean("at the end")
 
-    modes = ("nftables",)
-    return SUITE.register(name, summary, call, modes=modes, short=() if slow else modes, slow=slow)
+    return SUITE.register(name, summary, call, modes=("nftables",))
 
 
 class Lab(FailoverLab):

@@ -36,7 +36,7 @@ def drop_input(lab):
 
 @scenario("podman-rootless", "rootless Podman", engine_type=RootlessPodman, firewall=None)
 @scenario("podman-input-drop", "Podman behind an INPUT policy of DROP", MODES, engine_type=Podman, firewall=drop_input)
-@scenario("podman-ufw", "Podman behind ufw", engine_type=Podman, firewall=enable_ufw, slow=True)
+@scenario("podman-ufw", "Podman behind ufw", engine_type=Podman, firewall=enable_ufw)
 @scenario("podman", "Podman's default network, and one with aardvark-dns", engine_type=Podman, firewall=None)
 @scenario("docker-ufw", "Docker behind ufw", MODES, engine_type=Docker, firewall=enable_ufw)
 @scenario("docker", "Docker's default bridge and a user-defined network", engine_type=Docker, firewall=None)

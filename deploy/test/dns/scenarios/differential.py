@@ -177,4 +177,4 @@ def differential(lab, shard):
 
 for _shard in range(SHARDS):
     _summary = "generated set-ups; SEED and SEEDS choose others"
-    scenario(f"differential-{_shard + 1}", _summary, slow=_shard > 0, shard=_shard)(differential)
+    scenario(f"differential-{_shard + 1}", _summary, shard=_shard)(differential)

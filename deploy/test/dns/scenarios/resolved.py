@@ -54,7 +54,7 @@ def use_resolved(settings, **link):
         run("resolvectl", command, "eth0", *arguments)
 
 
-@scenario("resolved-global", "the same with a global DNS=", global_dns=True, servers=1, slow=True)
+@scenario("resolved-global", "the same with a global DNS=", global_dns=True, servers=1)
 @scenario("resolved-three", "the same with three servers, which fill a container's list", global_dns=False, servers=3)
 @scenario("resolved", "systemd-resolved, for the host and a Docker container", global_dns=False, servers=1)
 def resolved(lab, global_dns, servers):

@@ -147,7 +147,7 @@ def reverse_names(lab):
         lab.expect(f"{address} keeps the host's name while the upstream fails", kept)
 
 
-@scenario("recovery-resolved", "the same through systemd-resolved", through_resolved=True, slow=True)
+@scenario("recovery-resolved", "the same through systemd-resolved", through_resolved=True)
 @scenario("recovery", "no cache prolongs a denial, an error or a silence by more than 5 s", through_resolved=False)
 def recovery(lab, through_resolved):
     # {name: (the first reply, for how many seconds)}. A silence of 3.5 s swallows three copies of a query.
@@ -189,7 +189,7 @@ def strict_short_names(lab):
     lab.expect_lookups("the host's short name", {"printer": lab.usual_names()["printer"]})
 
 
-@scenario("resolved-tls", "DNS over TLS and DNSSEC on a link of systemd-resolved", slow=True)
+@scenario("resolved-tls", "DNS over TLS and DNSSEC on a link of systemd-resolved")
 def resolved_tls(lab):
     trust_certificate()
     upstream = lab.add_scripted(ANY, ("udp", "tcp", "tls"))

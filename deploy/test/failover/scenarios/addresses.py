@@ -38,7 +38,7 @@ def redirects_received(host):
 
 
 @scenario("no-forwarding", "LoadBalancer addresses on hosts that do not forward packets", forwarding=False)
-@scenario("load-balancer", "TCP and UDP from outside, over IPv4 and IPv6", short=("nftables",), forwarding=True)
+@scenario("load-balancer", "TCP and UDP from outside, over IPv4 and IPv6", forwarding=True)
 def load_balancer(lab, forwarding):
     for node in lab.nodes:
         node.host.set_forwarding(forwarding)
@@ -109,8 +109,8 @@ def drain(lab):
 
 
 @scenario("partition", "the owner is cut off without noticing, and the partition heals", carrier=True, leads=False)
-@scenario("owner-and-leader-die", "the owner's host is the leader's too", (), NOT_IN_IPVS, carrier=False, leads=True)
-@scenario("owner-dies", "the owner's link goes down, and returns", short=("iptables",), carrier=False, leads=False)
+@scenario("owner-and-leader-die", "the owner's host is the leader's too", NOT_IN_IPVS, carrier=False, leads=True)
+@scenario("owner-dies", "the owner's link goes down, and returns", carrier=False, leads=False)
 def owner_dies(lab, carrier, leads):
     addresses = start(lab)
     for address in addresses.values():

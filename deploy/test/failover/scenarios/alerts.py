@@ -10,7 +10,6 @@ import time
 from dataclasses import replace
 from types import SimpleNamespace
 
-from deploy.harness.case import differs
 from deploy.harness.load import Sampler
 from deploy.harness.namespaces import WORK
 from deploy.harness.objects import SERVICE_PORT
@@ -122,7 +121,9 @@ def firing(lab):
         lab.eventually(
             f"{name}: {alert} fires", lambda: [] if alert in (now := prometheus.firing()) else [str(now)], patience
         )
-        lab.expect(f"{name}: check fails", differs(lab.cluster.cli("check", check=False).returncode, 1))
+        checked = lab.cluster.cli("check", check=False)
+        findings = [line for line in checked.output.splitlines() if "[ok]" not in line]
+        lab.expect(f"{name}: check fails", [] if checked.returncode == 1 else [f"exit {checked.returncode}", *findings])
         injector.heal()
         # An alert that outlasted this fault would pass for the next one's.
         lab.eventually(f"{name}: all alerts end", prometheus.firing, patience)

@@ -21,7 +21,7 @@ def expect_undisturbed(lab, host, device, loads):
 
 
 @scenario("gateway-in-pool", "the first address of the pool is the gateway's", excluded=NOT_IN_IPVS, gateway=True)
-@scenario("address-in-use", "another machine uses the first address of the pool", ("nftables",), gateway=False)
+@scenario("address-in-use", "another machine uses the first address of the pool", gateway=False)
 def address_in_use(lab, gateway):
     machine, device, number = (lab.lan, "br0", 1) if gateway else (lab.add_host("printer", 200), "eth0", 200)
     lab.start()

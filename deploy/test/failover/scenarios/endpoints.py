@@ -17,9 +17,7 @@ def expect_not_ready(lab, name, node):
     lab.eventually(name, lambda: ["it is ready"] * (lab.cluster.condition(node, "Ready") == "True"))
 
 
-@scenario(
-    "leader-link-down", "the link of the leader's host goes down under load", ("nftables",), NOT_IN_IPVS, leads=True
-)
+@scenario("leader-link-down", "the link of the leader's host goes down under load", NOT_IN_IPVS, leads=True)
 @scenario("link-down", "a backend host's link goes down under load, and returns", leads=False)
 def link_down(lab, leads):
     lab.start()
@@ -55,7 +53,7 @@ def link_down(lab, leads):
     lab.expect("an established connection survives a short outage", held.problems())
 
 
-@scenario("process-killed", "a backend is killed and restarted", short=("iptables",))
+@scenario("process-killed", "a backend is killed and restarted")
 def process_killed(lab):
     lab.start()
     node, other, victim = lab.nodes
@@ -127,7 +125,7 @@ def rolling_restart(lab):
         lab.expect(f"{load.name} returns to the first backend", differs(reached, {first.name}))
 
 
-@scenario("rack-dies", "four of nine hosts die together, and their names are adjacent", (), NOT_IN_IPVS, nodes=9)
+@scenario("rack-dies", "four of nine hosts die together, and their names are adjacent", NOT_IN_IPVS, nodes=9)
 def rack_dies(lab):
     lab.start()
     rack = lab.nodes[4:8]
@@ -140,7 +138,7 @@ def rack_dies(lab):
     lab.expect_endpoints("they return with the hosts", lab.nodes)
 
 
-@scenario("server-cut-off", "the only server of two nodes is cut off for three grace periods", (), NOT_IN_IPVS, nodes=2)
+@scenario("server-cut-off", "the only server of two nodes is cut off for three grace periods", NOT_IN_IPVS, nodes=2)
 def server_cut_off(lab):
     control = lab.add_host("control", 10)
     lab.start(agent_flags=SHORT_LEASE, server_hosts=[control])

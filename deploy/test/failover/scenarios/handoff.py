@@ -69,7 +69,7 @@ def paused_owners(lab, policy):
     lab.expect_no_failures("no new connection fails", *loads)
 
 
-@scenario("planned-moves", "the addresses visit every node, and then every agent restarts", short=("nftables",))
+@scenario("planned-moves", "the addresses visit every node, and then every agent restarts")
 def planned_moves(lab):
     start(lab)
     first = lab.nodes[2]

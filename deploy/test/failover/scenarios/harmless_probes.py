@@ -68,8 +68,8 @@ def ufw_limit(lab):
     lab.expect("the limit is in effect", differs(refusals, 2))
 
 
-@scenario("overload-local", "the same with externalTrafficPolicy Local", (), NOT_IN_IPVS, policy="Local", rate=15)
-@scenario("overload", "clients ask for 1.5 times what the backends accept", (), NOT_IN_IPVS, policy="Cluster", rate=45)
+@scenario("overload-local", "the same with externalTrafficPolicy Local", NOT_IN_IPVS, policy="Local", rate=15)
+@scenario("overload", "clients ask for 1.5 times what the backends accept", NOT_IN_IPVS, policy="Cluster", rate=45)
 def overload(lab, policy, rate):
     lab.start()
     addresses = lab.create_load_balancer_on(lab.nodes[2], externalTrafficPolicy=policy)
@@ -89,8 +89,8 @@ def overload(lab, policy, rate):
     expect_nothing_silent(lab)
 
 
-@scenario("allow-list-hidden", "the same with a rule that the agent does not examine", (), NOT_IN_IPVS, table="mangle")
-@scenario("allow-list", "the backends admit only the client's address", (), NOT_IN_IPVS, table="filter")
+@scenario("allow-list-hidden", "the same with a rule that the agent does not examine", NOT_IN_IPVS, table="mangle")
+@scenario("allow-list", "the backends admit only the client's address", NOT_IN_IPVS, table="filter")
 def allow_list(lab, table):
     lab.start()
     for node in lab.nodes:

@@ -46,7 +46,7 @@ def expect_finding(lab, name, words, present=True):
 
 
 @scenario("blocked-cluster-ip", "an unknown firewall rule drops a node's own connections", inbound=False)
-@scenario("blocked-node-port", "an unknown firewall rule drops connections to a node", ("iptables",), inbound=True)
+@scenario("blocked-node-port", "an unknown firewall rule drops connections to a node", inbound=True)
 def unknown_firewall(lab, inbound):
     lab.start()
     other, _, node = lab.nodes

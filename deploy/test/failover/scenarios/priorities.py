@@ -16,7 +16,7 @@ def cordon(lab, node, is_cordoned):
     lab.cluster.cli("patch", "node", node.name, "-p", patch)
 
 
-@scenario("backup-endpoints", "only the highest ready tier, or one endpoint, gets connections", short=("iptables",))
+@scenario("backup-endpoints", "only the highest ready tier, or one endpoint, gets connections")
 def backup_endpoints(lab):
     first, second, third = lab.nodes
     start(lab)
@@ -48,7 +48,7 @@ def backup_endpoints(lab):
     expect_active("the single endpoint stays active", second)
 
 
-@scenario("preferred-nodes", "an address follows the order of nodes, and returns only on request", short=("nftables",))
+@scenario("preferred-nodes", "an address follows the order of nodes, and returns only on request")
 def preferred_nodes(lab):
     start(lab)
     last, second, first = lab.nodes
@@ -81,7 +81,6 @@ def preferred_nodes(lab):
 @scenario(
     "replica-names",
     "each replica has its node's name, or one that it declares",
-    short=("nftables",),
     excluded=NOT_IN_IPVS,
 )
 def replica_names(lab):

@@ -24,7 +24,7 @@ from deploy.test.failover.trial import Trial, timestamp
 NAME = "random-faults"
 SEEDS_WITH_PRIORITIES = (1009, 1030, 1039, 1042, 1054, 1059)
 DEFAULT_SEEDS = (*range(1, 21), *SEEDS_WITH_PRIORITIES, *model.SEEDS_WITH_STARVATION[:4])
-SHORT_SEEDS = (1, 3, 4, 10)
+SHORT_SEEDS = (1, 2, 3, 4, 10)
 # So many seeds fit into the time limit of one case, even if they fail.
 BATCH = 10
 
@@ -100,13 +100,11 @@ def register_batches(seeds):
         name = f"{NAME}-{first // BATCH + 1}"
         chosen = [seed for own in batch.values() for seed in own]
         run = functools.partial(run_seeds, seeds=chosen)
-        SUITE.scenarios[name] = Scenario("a batch of seeds", run, short=model.MODES, excluded=excluded)
+        SUITE.scenarios[name] = Scenario("a batch of seeds", run, excluded=excluded)
 
 
 def random_faults(case):
     run_seeds(case, SHORT_SEEDS if case.short else DEFAULT_SEEDS)
 
 
-SUITE.scenarios[NAME] = Scenario(
-    "seeded combinations of faults, judged by a model", random_faults, short=("nftables", "iptables")
-)
+SUITE.scenarios[NAME] = Scenario("seeded combinations of faults, judged by a model", random_faults)

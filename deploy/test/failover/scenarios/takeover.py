@@ -36,7 +36,7 @@ def expect_taken_over(lab, addresses, former):
     )
 
 
-@scenario("owner-cannot-forward", "the owner's firewall drops forwarded packets", (), NOT_IN_IPVS, rule="FORWARD")
+@scenario("owner-cannot-forward", "the owner's firewall drops forwarded packets", NOT_IN_IPVS, rule="FORWARD")
 @scenario(
     "owner-blocked", "an unknown firewall rule blocks the owner", rule=f"PREROUTING -p tcp --dport {SERVICE_PORT}"
 )
@@ -76,7 +76,7 @@ def client_link_silent(lab):
     lab.expect("the endpoints stay", differs(lab.versions("web"), before))
 
 
-@scenario("second-link-multipath", "the same with a multipath default route", (), NOT_IN_IPVS, multipath=True)
+@scenario("second-link-multipath", "the same with a multipath default route", NOT_IN_IPVS, multipath=True)
 @scenario("second-link-dies", "the pool is outside all subnets, and the link to the clients dies", multipath=False)
 def second_link_dies(lab, multipath):
     outside = Subnet("198.51.100.0/24", "2001:db8:f::/64")
@@ -180,8 +180,8 @@ def local_drain(lab):
     lab.expect_no_failures("no connection fails", *loads)
 
 
-@scenario("partition-without-servers", "two owners meet again while no server runs", (), NOT_IN_IPVS, carrier=True)
-@scenario("takeover", "the owner dies while no server runs", short=("nftables",), carrier=False)
+@scenario("partition-without-servers", "two owners meet again while no server runs", NOT_IN_IPVS, carrier=True)
+@scenario("takeover", "the owner dies while no server runs", carrier=False)
 def takeover(lab, carrier):
     lab.start()
     owner = lab.nodes[2]
@@ -212,7 +212,7 @@ def takeover(lab, carrier):
     lab.expect_no_failures("the return disturbs no connection", *loads)
 
 
-@scenario("two-nodes-die", "two of three nodes die, and their server does not", (), NOT_IN_IPVS, quorum=True)
+@scenario("two-nodes-die", "two of three nodes die, and their server does not", NOT_IN_IPVS, quorum=True)
 @scenario("two-hosts-die", "two of three hosts die, and the quorum with them", quorum=False)
 def two_hosts_die(lab, quorum):
     lab.start(server_hosts=[lab.add_host("control", 10)] if quorum else None)

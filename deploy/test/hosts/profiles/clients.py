@@ -42,7 +42,7 @@ def expect_no_drift(case):
     case.expect_exit("the kernel lists the rules as they were planned", 0, "dataplane", "diff", "--node=n1")
 
 
-@profile("clients", "machines that route the Service range to the node, and its guests", short=("nftables",))
+@profile("clients", "machines that route the Service range to the node, and its guests")
 def clients(case):
     case.build()
     neighbour = case.switch.add_host("neighbour", 50)

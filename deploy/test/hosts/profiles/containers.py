@@ -40,9 +40,9 @@ def from_containers(case, service, *containers):
 
 
 @profile("podman-rootless", "rootless Podman", excluded=NO_USER_NAMESPACES, engine_type=RootlessPodman, proxies=True)
-@profile("podman", "Podman with netavark", short=("nftables",), engine_type=Podman, proxies=False)
+@profile("podman", "Podman with netavark", engine_type=Podman, proxies=False)
 @profile("docker-no-proxy", "--userland-proxy=false", engine_type=docker_without_proxy, proxies=False)
-@profile("docker", "Docker with default settings", short=("nftables",), engine_type=Docker, proxies=True)
+@profile("docker", "Docker with default settings", engine_type=Docker, proxies=True)
 def published_port(case, engine_type, proxies):
     """`proxies`: a process on the host passes IPv6 on to the IPv4-only container. Other engines get an IPv6 network."""
     engine = start_engine(case, engine_type)

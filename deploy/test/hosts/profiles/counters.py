@@ -88,7 +88,7 @@ def wait_until_counting(case, *services):
     case.eventually("the counters are installed", problems)
 
 
-@profile("counters", "good, refused and dropped connections are counted exactly", short=("nftables", "iptables"))
+@profile("counters", "good, refused and dropped connections are counted exactly")
 def counters(case):
     case.build()
     case.start(case.ordinary_flows(), METRICS_FLAG)

@@ -89,7 +89,7 @@ def forward_drop(case, backend):
     case.expect_node_dns("after the filter table is restored", case.inner)
 
 
-@profile("ufw", "ufw, enabled before the agent, reloaded and enabled again", short=("nftables",))
+@profile("ufw", "ufw, enabled before the agent, reloaded and enabled again")
 def ufw(case):
     case.build()
     enable_ufw(case, SSH_PORT, LOCAL_PORT)
@@ -142,7 +142,7 @@ def closed_backend_port(case, enable):
 
 
 @profile("nftables-drop-trixie", "the same with Debian 13's nft", excluded=NO_NFTABLES, nft_suite="trixie")
-@profile("nftables-drop", "a native nftables forward chain that drops", short=("nftables",), excluded=NO_NFTABLES)
+@profile("nftables-drop", "a native nftables forward chain that drops", excluded=NO_NFTABLES)
 def native_drop(case):
     case.build()
     chain = "chain forward { type filter hook forward priority filter; policy drop; }"

@@ -181,7 +181,7 @@ def flush_rules(case):
 
 
 @profile("bridge-strict", "the same by the bridge's options, with rp_filter=1 and no forwarding", strict=True)
-@profile("bridge", "the node's address on a bridge with br_netfilter and a guest", short=("nftables",))
+@profile("bridge", "the node's address on a bridge with br_netfilter and a guest")
 def bridge(case, strict=False):
     case.build(forwarding=not strict)
     build_bridge(case, own_options=strict)
@@ -306,7 +306,7 @@ def route_by_source(case):
         case.n1.configure(*(f"route add {LAN.cidr[f]} dev eth0 table 101 proto {ROUTE_PROTOCOL}" for f in FAMILIES))
 
 
-@profile("source-routing-strict", "the same with rp_filter=1", short=("iptables",), by_source=True, strict=True)
+@profile("source-routing-strict", "the same with rp_filter=1", by_source=True, strict=True)
 @profile("source-routing", "the same, but only a rule for eth1's network leads to the router", by_source=True)
 @profile("second-nic-strict", "the same with rp_filter=1", strict=True)
 @profile("second-nic", "clients, their router and the pool on eth1; the cluster on eth0")

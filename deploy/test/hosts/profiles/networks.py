@@ -15,7 +15,7 @@ from deploy.test.hosts.traffic import flows, serve
 PUBLIC = (Subnet("198.51.100.0/24", "2001:db8:1::/64"), Subnet("203.0.113.0/25", "2001:db8:2::/64"))
 
 
-@profile("two-nics", "a public NIC with the default route and a private one", short=("nftables",))
+@profile("two-nics", "a public NIC with the default route and a private one")
 def two_nics(case):
     case.build(forwarding=False)
     provider = Host.create("provider")
@@ -63,7 +63,7 @@ def has_advertised_route(host):
     return "proto ra" in host.run("ip", "-6", "route", "show", "default").stdout
 
 
-@profile("no-forwarding", "ip_forward=0 and an advertised IPv6 default route", short=("iptables",))
+@profile("no-forwarding", "ip_forward=0 and an advertised IPv6 default route")
 def no_forwarding(case):
     case.build(forwarding=False)
     case.n1.route("delete", None, {6: case.lan.ip[6]})
@@ -105,7 +105,7 @@ def forwarding_later(case):
     case.expect_working("Service traffic with forwarding enabled", paths)
 
 
-@profile("no-default-route", "only connected networks", short=("iptables",))
+@profile("no-default-route", "only connected networks")
 def no_default_route(case):
     case.build()
     case.n1.route("delete", None, case.lan.ip)
@@ -142,7 +142,7 @@ def change_address(case, families):
 
 
 @profile("address-change-ipv6", "the same in an IPv6 cluster", family=6)
-@profile("address-change", "the node's address changes while the agent runs", short=("nftables",), family=4)
+@profile("address-change", "the node's address changes while the agent runs", family=4)
 def address_change(case, family):
     # A dual-stack node needs --node-ip, which pins its addresses, so each family has a cluster of its own.
     case.build()

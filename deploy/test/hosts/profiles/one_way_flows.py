@@ -31,7 +31,7 @@ def send_twice(sender):
     return False
 
 
-@profile("one-way-udp", "UDP flows without replies that outlast a change", ("nftables",), NOT_CHECKED_AGAIN)
+@profile("one-way-udp", "UDP flows without replies that outlast a change", NOT_CHECKED_AGAIN)
 def one_way(case):
     case.build()
     case.start(case.ordinary_flows())

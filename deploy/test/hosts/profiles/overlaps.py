@@ -47,7 +47,7 @@ def expect_reserved(case, subnet):
     case.cluster.cli("delete", "service", *names)
 
 
-@profile("overlap-lan", "the LAN lies inside the Service range", short=("nftables",))
+@profile("overlap-lan", "the LAN lies inside the Service range")
 def overlap_lan(case):
     case.build(lan=OVERLAPPING_LAN)
     expect_named_in_advance(case, [OVERLAPPING_LAN.cidr[4]])
@@ -57,7 +57,7 @@ def overlap_lan(case):
     expect_reserved(case, OVERLAPPING_LAN)
 
 
-@profile("overlap-routed", "a routed network, a resolver, a covering route and a distant client", short=("nftables",))
+@profile("overlap-routed", "a routed network, a resolver, a covering route and a distant client")
 def overlap_routed(case):
     case.build()
     for addresses in (ROUTED[5], RESOLVER, REMOTE_CLIENT):
@@ -93,7 +93,7 @@ def overlap_routed(case):
     case.expect_working("with a covering route", paths + case.paths(covered, "remote"))
 
 
-@profile("overlap-later", "a new network covers an existing ClusterIP", short=("iptables",))
+@profile("overlap-later", "a new network covers an existing ClusterIP")
 def overlap_later(case):
     case.build()
     case.start(case.ordinary_flows())

@@ -48,7 +48,7 @@ def exchange(client, backend):
             raise ConnectionError(f"received {received!r}")
 
 
-@profile("out-of-window", "one stray TCP segment, from either end", short=("nftables",))
+@profile("out-of-window", "one stray TCP segment, from either end")
 def out_of_window(case):
     case.build()
     case.start(case.ordinary_flows())
@@ -82,7 +82,7 @@ def out_of_window(case):
     case.expect("connections survive a stray segment", problems)
 
 
-@profile("asymmetric", "n1 forwards only one direction of other hosts' connections", short=("iptables",))
+@profile("asymmetric", "n1 forwards only one direction of other hosts' connections")
 def asymmetric_routing(case):
     case.build()
     case.lan.connect("return", case.inner, "return")
@@ -96,7 +96,7 @@ def asymmetric_routing(case):
     case.expect_working("Service traffic", case.standard_services())
 
 
-@profile("foreign-mark", "packets with WireGuard's fwmark 0xca6c", short=("iptables",))
+@profile("foreign-mark", "packets with WireGuard's fwmark 0xca6c")
 def foreign_mark(case):
     case.build()
     for command in ("iptables", "ip6tables"):

@@ -13,8 +13,8 @@ from deploy.test.hosts.profiles.pod_network import expect_healthy, missing, star
 from deploy.test.hosts.traffic import flows
 
 
-@profile("pods-podman-networks", "pods from Podman's other networks", (), NO_NFTABLES, engine=Podman)
-@profile("pods-docker-networks", "pods from Docker's other networks", (), NO_NFTABLES, engine=Docker)
+@profile("pods-podman-networks", "pods from Podman's other networks", NO_NFTABLES, engine=Podman)
+@profile("pods-docker-networks", "pods from Docker's other networks", NO_NFTABLES, engine=Docker)
 def other_networks(case, engine):
     pods = start(case, engine, "--transport=vxlan")
     engine = pods.engine
@@ -49,7 +49,7 @@ def other_networks(case, engine):
     pods.finish()
 
 
-@profile("pods-names", "short names in Docker's containers", (), NO_NFTABLES)
+@profile("pods-names", "short names in Docker's containers", NO_NFTABLES)
 def short_names(case):
     pods = start(case, Docker)
 
@@ -74,7 +74,7 @@ def short_names(case):
     pods.finish()
 
 
-@profile("pods-docker-upgrade", "Docker is upgraded under a network that an older one made", (), NO_NFTABLES)
+@profile("pods-docker-upgrade", "Docker is upgraded under a network that an older one made", NO_NFTABLES)
 def docker_upgrade(case):
     hold_back(Docker.server)
     pods = start(case, Docker)
@@ -89,7 +89,7 @@ def docker_upgrade(case):
     pods.finish()
 
 
-@profile("podman-isolation", "a Service whose endpoint is on another isolated network", (), NO_NFTABLES)
+@profile("podman-isolation", "a Service whose endpoint is on another isolated network", NO_NFTABLES)
 def isolated_networks(case):
     engine = start_engine(case, Podman)
     subnets = {"back": SECOND_NETWORK, "front": Subnet("172.31.0.0/24")}

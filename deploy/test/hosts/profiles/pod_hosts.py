@@ -15,7 +15,7 @@ from deploy.test.hosts.profiles.pod_network import VXLAN_PORT, expect_healthy, m
 from deploy.test.hosts.traffic import flows, send
 
 
-@profile("pods-hosts", "the pod network with policy routing, absent pods and a small MTU", ("nftables",), NO_NFTABLES)
+@profile("pods-hosts", "the pod network with policy routing, absent pods and a small MTU", NO_NFTABLES)
 def ordinary_hosts(case):
     pods = start(case, None, "--transport=vxlan")
     pods.expect_working("at first")
@@ -129,7 +129,7 @@ def expect_fault_found(case, node, name, fault):
     case.eventually(f"after {name}: no node is blamed", lambda: differs(blamed(case), {}))
 
 
-@profile("pods-hidden-faults", "faults of the pod network that only packets from a bridge show", (), NO_NFTABLES)
+@profile("pods-hidden-faults", "faults of the pod network that only packets from a bridge show", NO_NFTABLES)
 def faults_at_the_bridge(case):
     pods = start(case, None, "--transport=vxlan")
     pods.expect_working("at first")

@@ -263,8 +263,8 @@ def register_only(seeds):
     for number, first in enumerate(range(0, len(ordered), SEEDS_PER_CASE)):
         batch, modes = ordered[first : first + SEEDS_PER_CASE], [("nftables", "iptables")[number % 2]]
         run = functools.partial(run_seeds, seeds=batch)
-        PROFILES[f"{NAME}-{batch[0]}"] = replace(known, run=run, modes=modes, short=modes)
+        PROFILES[f"{NAME}-{batch[0]}"] = replace(known, run=run, modes=modes)
 
 
-profile(NAME, "containers, engines and hosts that come and go", (), NO_NFTABLES)(run_seeds)
+profile(NAME, "containers, engines and hosts that come and go", NO_NFTABLES)(run_seeds)
 only_with_newer_engines(NAME)

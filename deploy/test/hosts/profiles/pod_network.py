@@ -136,11 +136,11 @@ def expect_ignored_redirect(pods):
         host.set_sysctls({name: value})
 
 
-@profile("pods-firewalld", "the pod network under firewalld", (), NO_NFTABLES, engine=Docker, firewall=start_firewalld)
-@profile("pods-podman-firewalld", "the same with Podman", (), NO_NFTABLES, engine=Podman, firewall=start_firewalld)
-@profile("pods-ufw", "the pod network under ufw", (), NO_NFTABLES, engine=Docker, firewall=enable_ufw)
-@profile("pods-podman", "the pod network with Podman", ("iptables",), NO_NFTABLES, engine=Podman)
-@profile("pods-docker", "the pod network with Docker", ("nftables",), NO_NFTABLES, engine=Docker)
+@profile("pods-firewalld", "the pod network under firewalld", NO_NFTABLES, engine=Docker, firewall=start_firewalld)
+@profile("pods-podman-firewalld", "the same with Podman", NO_NFTABLES, engine=Podman, firewall=start_firewalld)
+@profile("pods-ufw", "the pod network under ufw", NO_NFTABLES, engine=Docker, firewall=enable_ufw)
+@profile("pods-podman", "the pod network with Podman", NO_NFTABLES, engine=Podman)
+@profile("pods-docker", "the pod network with Docker", NO_NFTABLES, engine=Docker)
 def every_path(case, engine, firewall=None):
     pods = start(case, engine, firewall=firewall, forwarding=False)
     balanced = balanced_paths(pods)
@@ -160,7 +160,7 @@ def every_path(case, engine, firewall=None):
     pods.finish()
 
 
-@profile("pods-restarts", "the pod network with drift, restarts and a reboot", (), NO_NFTABLES)
+@profile("pods-restarts", "the pod network with drift, restarts and a reboot", NO_NFTABLES)
 def restarts(case):
     pods = start(case, Docker, "--transport=vxlan")
     pods.expect_working("at first")
@@ -203,7 +203,7 @@ def restarts(case):
     pods.finish()
 
 
-@profile("pods-health", "the pod network with a closed port and a wrong MTU", (), NO_NFTABLES)
+@profile("pods-health", "the pod network with a closed port and a wrong MTU", NO_NFTABLES)
 def health(case):
     pods = start(case, None, "--transport=vxlan")
     pods.expect_working("at first")
@@ -251,7 +251,7 @@ def expect_healthy(case, name):
     case.eventually(f"{name}: the network is healthy", problems)
 
 
-@profile("pods-no-ipv6", "a dual-stack pod network with a host that has IPv6 turned off", (), NO_NFTABLES)
+@profile("pods-no-ipv6", "a dual-stack pod network with a host that has IPv6 turned off", NO_NFTABLES)
 def without_ipv6(case):
     pods = start(case, None, "--transport=vxlan")
     pods.expect_working("at first")
@@ -268,7 +268,7 @@ def without_ipv6(case):
     case.lasting_paths = []
 
 
-@profile("pods-compose", "Compose with the pod network as an external network", (), NO_NFTABLES)
+@profile("pods-compose", "Compose with the pod network as an external network", NO_NFTABLES)
 def compose(case):
     pods = start(case, Docker)
     service = {
@@ -295,7 +295,7 @@ def compose(case):
     pods.finish()
 
 
-@profile("pods-released", "the pod network with a host that returns after its range was released", (), NO_NFTABLES)
+@profile("pods-released", "the pod network with a host that returns after its range was released", NO_NFTABLES)
 def released(case):
     pods = start(case, None)
     pods.expect_working("at first")

@@ -110,7 +110,7 @@ def catch_broken_rules(cluster, attempts):
     case.expect("broken rules are caught", differs({line.split(":")[0] for line in found}, {"LEAKED"}))
 
 
-@profile("policy-docker", "random policies with Docker and direct routes", short=("iptables",), excluded=NO_NFTABLES)
+@profile("policy-docker", "random policies with Docker and direct routes", excluded=NO_NFTABLES)
 def with_docker(case):
     compare_with_oracle(PolicyCluster(case, Docker), first_seed=1)
 

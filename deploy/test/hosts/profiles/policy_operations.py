@@ -21,7 +21,7 @@ def lacks(text, *parts):
     return [f"{part!r} is not in: {text}" for part in parts if part not in text]
 
 
-@profile("policy-operations", "modes, denials, why, lift and repairs", short=("nftables",), excluded=NO_NFTABLES)
+@profile("policy-operations", "modes, denials, why, lift and repairs", excluded=NO_NFTABLES)
 def operations(case):
     cluster = PolicyCluster(case, None)
     case.agents[case.n2].restart(f"--listen-metrics=0.0.0.0:{AGENT_METRICS_PORT}")

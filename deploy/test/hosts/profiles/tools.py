@@ -40,7 +40,7 @@ def idle_sync(case):
     case.n1.configure("link delete spare")
 
 
-@profile("plain", "no firewall; connectivity test with a backend that never accepts", short=("nftables",))
+@profile("plain", "no firewall; connectivity test with a backend that never accepts")
 def plain(case):
     case.build()
     case.start(case.ordinary_flows())
@@ -65,7 +65,7 @@ def plain(case):
 
 
 @profile("nft-unstable", "the same with Debian unstable's nft", excluded=NFTABLES_ONLY, nft_suite="unstable")
-@profile("nft-trixie", "the same with Debian 13's nft", short=("nftables",), excluded=NFTABLES_ONLY, nft_suite="trixie")
+@profile("nft-trixie", "the same with Debian 13's nft", excluded=NFTABLES_ONLY, nft_suite="trixie")
 @profile("affinity", "session affinity over a restart; dataplane diff under churn")
 def affinity(case):
     case.build()

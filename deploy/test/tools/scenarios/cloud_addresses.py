@@ -135,8 +135,8 @@ class Aws(Cloud):
         return f"<Response><Errors><Error><Code>Mock</Code><Message>{message}</Message></Error></Errors></Response>"
 
 
-@scenario("cloud-hetzner", "the recipe's hook against a mock API", machines=3, slow=True, provider=Hetzner)
-@scenario("cloud-aws", "the recipe's hook against a mock API", machines=3, slow=True, provider=Aws)
+@scenario("cloud-hetzner", "the recipe's hook against a mock API", machines=3, recipe=True, provider=Hetzner)
+@scenario("cloud-aws", "the recipe's hook against a mock API", machines=3, recipe=True, provider=Aws)
 def cloud_addresses(lab: Lab, provider: type[Cloud]) -> None:
     cloud = provider(lab)
     *hooks, create, print_owner = load_recipe("cloud-addresses")

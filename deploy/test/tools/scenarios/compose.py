@@ -61,7 +61,7 @@ def load(clients: list[Machine], address: str) -> Iterator[list[str]]:
     "the same with Podman",
     machines=2,
     containers=True,
-    slow=True,
+    recipe=True,
     prepare=prepare,
     start_engine=start_podman,
 )
@@ -70,7 +70,7 @@ def load(clients: list[Machine], address: str) -> Iterator[list[str]]:
     "a Compose redeploy under load loses no request, as in docs/recipes/compose.md",
     machines=2,
     containers=True,
-    slow=True,
+    recipe=True,
     prepare=prepare,
     start_engine=start_docker,
 )

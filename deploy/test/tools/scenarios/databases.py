@@ -193,8 +193,8 @@ def expect_stored(database: Database, client: PooledClient, since: float, name: 
     database.lab.expect(name, [f"{len(lost)} are missing"] if lost else [])
 
 
-@scenario("postgresql", "its recipe, with a dead host and a switchover", machines=4, slow=True, set_up=PostgreSQL)
-@scenario("redis", "its recipe, with a dead host and a switchover", machines=4, slow=True, set_up=Redis)
+@scenario("postgresql", "its recipe, with a dead host and a switchover", machines=4, recipe=True, set_up=PostgreSQL)
+@scenario("redis", "its recipe, with a dead host and a switchover", machines=4, recipe=True, set_up=Redis)
 def follow_the_primary(lab: Lab, set_up: Callable[[Lab], Database]) -> None:
     database = set_up(lab)
     first = database.hosts[0]

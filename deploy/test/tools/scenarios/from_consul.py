@@ -57,7 +57,7 @@ class Client:
         self._lab.eventually(check, lambda: differs(set(self.answers()[-STEADY_REQUESTS:]), expected))
 
 
-@scenario("from-consul", "its recipe, while a client keeps requesting", machines=2, slow=True, prepare=add_consul)
+@scenario("from-consul", "its recipe, while a client keeps requesting", machines=2, recipe=True, prepare=add_consul)
 def from_consul(lab: Lab) -> None:
     backends, n1 = lab.machines, lab.n1
     install_dns, declare, create, register, remove, deregister, leave = load_recipe("from-consul", *backends)

@@ -79,7 +79,7 @@ class Client(threading.Thread):
         return self.errors
 
 
-@scenario("from-keepalived", "its recipe, while clients keep requesting", machines=3, slow=True)
+@scenario("from-keepalived", "its recipe, while clients keep requesting", machines=3, recipe=True)
 def from_keepalived(lab: Lab) -> None:
     standby, master, web = lab.machines
     register, create, route, stop_keepalived, hand_over, stop_haproxy, move, move_back = (

@@ -53,7 +53,7 @@ class Galera(Database):
         return set(self.client.run(*login, "-Ne", "SELECT value FROM writes").stdout.split())
 
 
-@scenario("galera", "its recipe, with a dead host and an isolated member", machines=4, slow=True)
+@scenario("galera", "its recipe, with a dead host and an isolated member", machines=4, recipe=True)
 def galera(lab: Lab) -> None:
     database = Galera(lab)
     (first,) = database.endpoints()

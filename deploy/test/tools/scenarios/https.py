@@ -90,7 +90,7 @@ def expect_timer(lab: Lab, issuer: Machine, schedule: str) -> None:
     lab.expect("systemd accepts the units", verified.output.splitlines())
 
 
-@scenario("https", "its recipe: two Traefiks get and renew a certificate from an ACME server", machines=3, slow=True)
+@scenario("https", "its recipe: two Traefiks get and renew a certificate from an ACME server", machines=3, recipe=True)
 def https(lab: Lab) -> None:
     *proxies, issuer = lab.machines
     create, start_traefik, set_up_lego, issue, schedule, add_name = load_recipe("https", *proxies)

@@ -12,7 +12,7 @@ PROGRAMS = "/usr/lib/postgresql/15/bin"
 DATA = "/var/lib/example"
 
 
-@scenario("isolate-database", "the recipe from an open cluster to an enforced policy", machines=2, slow=True)
+@scenario("isolate-database", "the recipe from an open cluster to an enforced policy", machines=2, recipe=True)
 def isolate_database(lab: Lab) -> None:
     database, application = lab.machines
     declare_database, declare_application, audit, list_denials, enforce, connect = load_recipe("isolate-database")

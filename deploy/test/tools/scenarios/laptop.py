@@ -69,7 +69,7 @@ def allow_login(laptop: Machine, node: Machine) -> None:
     wait_for_port(laptop, GATEWAY, 22)
 
 
-@scenario("laptop", "its recipe: ssh -L, and a route with split DNS", machines=2, slow=True, prepare=add_resolved)
+@scenario("laptop", "its recipe: ssh -L, and a route with split DNS", machines=2, recipe=True, prepare=add_resolved)
 def reach_services(lab: Lab) -> None:
     node, other = lab.machines
     forward, request_forwarded, route, split_dns, request_routed = load_recipe("laptop")

@@ -32,7 +32,7 @@ def login_problems(client: Machine, address: str) -> list[str]:
     return [result.output] if result.returncode else []
 
 
-@scenario("mariadb", "expose, why, check and connectivity test complete no connection", machines=2, slow=True)
+@scenario("mariadb", "expose, why, check and connectivity test complete no connection", machines=2, recipe=True)
 def mariadb(lab: Lab) -> None:
     host = lab.machines[0]
     # MariaDB keeps no count for an address whose reverse look-up fails.

@@ -33,7 +33,7 @@ def add_node_without_metrics(lab: Lab) -> None:
     "Prometheus finds every replica and no dead target, as in docs/recipes/prometheus.md",
     machines=1,
     containers=True,
-    slow=True,
+    recipe=True,
     prepare=prepare,
 )
 def prometheus(lab: Lab) -> None:

@@ -69,7 +69,7 @@ def check_namespace_editor(lab: Lab) -> None:
     lab.expect("a namespace's editor creates a Service", differs("service/own" in lab.names("services"), True))
 
 
-@scenario("terraform", "OpenTofu manages a Service and an AddressPool", prepare=prepare, machines=1, slow=True)
+@scenario("terraform", "OpenTofu manages a Service and an AddressPool", prepare=prepare, machines=1, recipe=True)
 def terraform(lab: Lab) -> None:
     node = lab.machines[0]
     os.environ["TF_CLI_ARGS_init"] = f"-plugin-dir={TOOLS_ROOT / 'providers'}"

@@ -12,9 +12,7 @@ SERVER_SECTIONS = "(?!node |traffic|endpoints).*"
 LAG_COLUMN = ":nth-child(5)"
 
 
-@scenario(
-    "failures", "a killed backend, an ejection, dropped packets, drift, a host condition, and failing nodes", slow=True
-)
+@scenario("failures", "a killed backend, an ejection, dropped packets, drift, a host condition, and failing nodes")
 def failures(lab, page):
     shop.create(lab)
     lab.start_ui()

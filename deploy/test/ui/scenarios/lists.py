@@ -14,7 +14,7 @@ POD_COUNT = 1_150
 TAB_COUNT = 8
 
 
-@scenario("lists", "search, filters and paging, and a Service with more than 1,000 endpoints that changes", slow=True)
+@scenario("lists", "search, filters and paging, and a Service with more than 1,000 endpoints that changes")
 def lists(lab, page):
     shop.create(lab)
     lab.start_ui()

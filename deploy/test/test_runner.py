@@ -1,0 +1,63 @@
+"""Tests how the runner selects, schedules and records its jobs."""
+
+import math
+import tempfile
+import unittest
+from pathlib import Path
+
+from deploy.harness import scheduler, selection
+from deploy.harness.jobs import ScriptJob, Settings, VmJob
+from deploy.harness.record import Record
+from deploy.harness.runner import Runner
+from deploy.test.__main__ import SUITES
+from deploy.test.failover import model
+from deploy.test.failover.scenarios.random_faults import SHORT_SEEDS
+from deploy.test.scripts import SCRIPTS
+
+
+def all_jobs():
+    runner = Runner(SUITES, None, SCRIPTS)
+    runner.arguments.in_vm = None
+    return runner.all_jobs()
+
+
+def script(command="true", **fields):
+    return ScriptJob(scenario=f"test/{command}", command=[command], **fields)
+
+
+class RunnerTest(unittest.TestCase):
+    def test_lists_name_only_cases_that_exist(self):
+        self.assertEqual(selection.unmatched(all_jobs(), [*selection.core_patterns(), *selection.durations()]), [])
+
+    def test_core_has_a_harmless_disturbance(self):
+        modes = {plan.mode for plan in map(model.plan, SHORT_SEEDS) if plan.is_disturbed}
+        self.assertTrue({f"failover/random-faults:{mode}" for mode in modes} & set(selection.core_patterns()))
+
+    def test_sample_follows_its_seed_and_fills_its_time(self):
+        jobs = all_jobs()
+        sample = selection.sample(jobs, "one", 600)
+        self.assertEqual(sample, selection.sample(jobs[::-1], "one", 600))
+        self.assertNotEqual(sample, selection.sample(jobs, "two", 600))
+        self.assertTrue(570 < sum(selection.expected_seconds(job) * job.cpus for job in sample) <= 600)
+        self.assertEqual(set(selection.sample(jobs, "one", 10**9)), {job for job in jobs if job.is_sampled})
+
+    def test_jobs_that_disturb_each_other_do_not_overlap(self):
+        in_vm = next(job for job in all_jobs() if isinstance(job, VmJob))
+        for most in (None, 8):
+            self.assertTrue(scheduler.can_start(script(), [script()], 2, most))
+            self.assertTrue(scheduler.can_start(script(cpus=math.inf), [], 2, most))
+            self.assertFalse(scheduler.can_start(script(), [script(cpus=math.inf)], 2, most))
+            self.assertFalse(scheduler.can_start(script(lock="a"), [script(lock="a")], 2, most))
+            self.assertFalse(scheduler.can_start(in_vm, [script()], 2, most))
+            self.assertFalse(scheduler.can_start(in_vm, [in_vm, in_vm], 2, most))
+
+    def test_record_survives_a_line_that_was_cut_short(self):
+        jobs = [script("true"), script("false"), script("no-such-program")]
+        with tempfile.TemporaryDirectory() as directory:
+            path = Path(directory, "record")
+            path.write_text('{"scenario": "test/fa')
+            for result in scheduler.run(jobs, Settings(Path(), False, 0, False, []), None):
+                Record(path).add(result)
+            record = Record(path)
+        self.assertEqual([len(record.results_of(job)) for job in jobs], [1, 1, 1])
+        self.assertEqual([record.has_passed(job) for job in jobs], [True, False, False])
