@@ -6,13 +6,13 @@ set -euo pipefail
 cd "$(dirname "$0")/../.."
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 export RUSTC_WRAPPER=${RUSTC_WRAPPER-$PWD/deploy/build/rustc-wrapper.sh}
-# The unit tests of Jepsen's disk mount a file system, and those of the agent's keepers write rules. Both need root.
-unit='(kind(lib) or kind(bin) or binary(tidy)) and not test(/^(disk|kernel::keeper)::tests::/)'
+# The unit tests of Jepsen's disk mount a file system, and some of the agent's write rules or conntrack entries. They need root.
+unit='(kind(lib) or kind(bin) or binary(tidy)) and not test(/^(disk|kernel::keeper|kernel::linux::conntrack::socket)::tests::/)'
 # Not tests: other tests start these as subprocesses.
 targets=() skip=(--skip subprocess_serves_disk --skip subprocess_appends_until_killed --skip mounts_and_waits) tier="all()"
 case ${1:-} in
   all) shift ;;
-  unit) shift; targets=(--lib --bins --test tidy) skip+=(--skip disk::tests:: --skip kernel::keeper::tests::) tier=$unit ;;
+  unit) shift; targets=(--lib --bins --test tidy) skip+=(--skip disk::tests:: --skip kernel::keeper::tests:: --skip conntrack::socket::tests::) tier=$unit ;;
   integration) shift; tier="not ($unit)" ;;
 esac
 # Integration tests spend about half of their time waiting, so more of them run at once than there are CPUs.

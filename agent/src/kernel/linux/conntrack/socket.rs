@@ -9,6 +9,9 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 
+/// Limits the memory and the time of one [`ConntrackSocket::delete_unanswered`].
+const MAX_UNANSWERED: usize = 100_000;
+
 /// A TCP connection to a Service.
 pub(crate) struct ServiceConnection {
     /// Tells it from the other connections, with high probability.
@@ -35,16 +38,51 @@ impl ConntrackSocket {
     /// Deletes the Service connections whose SYN one of `endpoints` has not answered, and returns how many there were.
     /// The client's next SYN then selects an endpoint again.
     pub(crate) fn delete_unanswered(&mut self, endpoints: &BTreeSet<SocketAddr>) -> io::Result<usize> {
+        let listed = self.list_unanswered(endpoints)?;
+        self.delete_if_still_unanswered(&listed)
+    }
+
+    /// Returns at most [`MAX_UNANSWERED`] such connections, each with its endpoint.
+    fn list_unanswered(&mut self, endpoints: &BTreeSet<SocketAddr>) -> io::Result<Vec<(FlowTuple, SocketAddr)>> {
         let families: BTreeSet<Family> = endpoints.iter().map(|endpoint| Family::from_ip(endpoint.ip())).collect();
-        let delete_in = |family| {
-            self.0.dump_service_connections(family, true, |mut entries, delete| {
-                entries.retain(|entry| {
-                    entry.unanswered && entry.is_service_flow && endpoints.contains(&entry.flow.answered_from)
-                });
-                delete(&entries)
-            })
-        };
-        families.into_iter().map(delete_in).sum()
+        let mut listed = Vec::new();
+        for family in families {
+            self.0.dump_service_connections(family, true, |entries, _| {
+                for entry in entries {
+                    let endpoint = entry.flow.answered_from;
+                    let is_stuck = entry.unanswered && entry.is_service_flow && endpoints.contains(&endpoint);
+                    if is_stuck && listed.len() < MAX_UNANSWERED {
+                        let flow =
+                            FlowTuple { protocol: Protocol::Tcp, from: entry.source, to: entry.flow.destination };
+                        listed.push((flow, endpoint));
+                    }
+                }
+                Ok(0)
+            })?;
+        }
+        Ok(listed)
+    }
+
+    /// Reads each entry again just before deleting it. On a busy host a dump can be a second old, in which an endpoint
+    /// that was only paused has accepted the connection. Deleting its entry would cut it.
+    fn delete_if_still_unanswered(&mut self, listed: &[(FlowTuple, SocketAddr)]) -> io::Result<usize> {
+        // These answer again, so their other connections are about to succeed too.
+        let mut recovered = BTreeSet::new();
+        let mut count = 0;
+        for (flow, endpoint) in listed {
+            if recovered.contains(endpoint) {
+                continue;
+            }
+            let deleted = self.0.with_entry(flow, |entry, delete| {
+                if entry.is_assured {
+                    recovered.insert(entry.flow.answered_from);
+                }
+                let is_stuck = entry.unanswered && entry.flow.answered_from == *endpoint;
+                if is_stuck { delete(&[entry]) } else { Ok(0) }
+            })?;
+            count += deleted.unwrap_or(0);
+        }
+        Ok(count)
     }
 
     /// Deletes the UDP flows from and to `addresses`, except their queries to node-local DNS.
@@ -127,5 +165,33 @@ impl ConntrackSocket {
             delete(&entries)
         })?;
         Ok(forward + opposite)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kernel::linux::run;
+    use crate::plan::host::ADMITTED_FLOW_MARK;
+    use nix::sched::{CloneFlags, unshare};
+
+    #[test]
+    fn keeps_a_connection_that_was_answered_after_the_dump() {
+        unshare(CloneFlags::CLONE_NEWNET).expect("creating a network namespace requires root");
+        let conntrack = |line: &str| run(None, "conntrack", &Vec::from_iter(line.split(' ')), "").unwrap();
+        let flow = |endpoint: &str| format!("-p tcp -s 192.0.2.1 --sport 40000 -d {endpoint} --dport 80");
+        let [paused, dead] = ["192.0.2.2", "192.0.2.3"];
+        for endpoint in [paused, dead] {
+            conntrack(&format!("-I {} --state SYN_SENT --timeout 120 --mark {ADMITTED_FLOW_MARK}", flow(endpoint)));
+        }
+        let endpoints = [paused, dead].map(|address| SocketAddr::new(address.parse().unwrap(), 80));
+        let mut socket = ConntrackSocket::open().unwrap();
+        let listed = socket.list_unanswered(&endpoints.into()).unwrap();
+        assert_eq!(listed.len(), 2);
+
+        conntrack(&format!("-U {} --state ESTABLISHED --status SEEN_REPLY,ASSURED", flow(paused)));
+        assert_eq!(socket.delete_if_still_unanswered(&listed).unwrap(), 1);
+        let left = conntrack("-L");
+        assert!(left.contains(paused) && !left.contains(dead), "{left}");
     }
 }

@@ -259,6 +259,16 @@ impl Table {
     /// Returns the reply source of `flow`, which is the endpoint that it was translated to, or `None` if it has no
     /// entry.
     pub(super) fn reply_source(&mut self, flow: &FlowTuple) -> io::Result<Option<SocketAddr>> {
+        self.with_entry(flow, |entry, _| Ok(entry.flow.answered_from))
+    }
+
+    /// Reads the current entry of `flow`, and passes it to `on_entry` with a function that deletes entries. Returns `None`
+    /// if there is none.
+    pub(super) fn with_entry<T>(
+        &mut self,
+        flow: &FlowTuple,
+        on_entry: impl FnOnce(Entry<'_>, Delete<'_>) -> io::Result<T>,
+    ) -> io::Result<Option<T>> {
         self.sequence = self.sequence.wrapping_add(1);
         let family = Family::from_ip(flow.to.ip());
         let mut request = Vec::new();
@@ -269,7 +279,12 @@ impl Table {
         let (bytes, _) = self.request_socket.recv_from_full()?;
         for (kind, body) in messages(&bytes) {
             match (kind, if kind == ERROR { check_status(body) } else { Ok(()) }) {
-                (NEW, _) => return Ok(parse_entry(body, family).map(|entry| entry.flow.answered_from)),
+                (NEW, _) => {
+                    let Some(entry) = parse_entry(body, family) else { return Ok(None) };
+                    let delete: Delete<'_> =
+                        &mut |stale| delete(&self.request_socket, &mut self.sequence, family, stale);
+                    return on_entry(entry, delete).map(Some);
+                }
                 (_, Err(error)) if error.raw_os_error() == Some(Errno::ENOENT as i32) => return Ok(None),
                 (_, Err(error)) => return Err(error),
                 _ => {}
