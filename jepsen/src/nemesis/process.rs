@@ -17,8 +17,8 @@ pub use crate::compat::nemesis::process::*;
 
 /// Timeout of a CLI command.
 const CLI_TIMEOUT: Duration = Duration::from_secs(15);
-/// Time limit for a server to reach its failpoint and crash.
-const FAILPOINT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time limit for a server to reach its failpoint and crash. On a busy machine, its start alone takes many seconds.
+const FAILPOINT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Delay after each restart in a rolling restart.
 const RESTART_INTERVAL: Duration = Duration::from_millis(1_500);
 
