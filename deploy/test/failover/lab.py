@@ -28,7 +28,8 @@ from deploy.test.dns.queries import dig
 from deploy.test.failover.neighbours import mac_address, responders
 from deploy.test.hosts.case import LAN, SERVICE_RANGE, HostCase
 
-SUITE = Suite("failover", HostCase, packages=["hosts", "failover"])
+# The six daemons of a case react within fractions of a second.
+SUITE = Suite("failover", HostCase, packages=["hosts", "failover"], cpus=1)
 BACKEND_PORT = 8080
 PUBLIC = Subnet("192.0.2.0/24", "2001:db8:e::/64")
 HEADLESS_NAME = "headless.default.svc.cluster.local"
