@@ -2,6 +2,7 @@
 
 import functools
 import hashlib
+import math
 from collections.abc import Sequence
 from fnmatch import fnmatchcase
 
@@ -58,8 +59,12 @@ def sample(jobs: Sequence[Job], seed: str, cpu_seconds: float) -> list[Job]:
 
 
 def in_start_order(jobs: Sequence[Job]) -> list[Job]:
-    """Puts long jobs first, so that none runs alone at the end. Those that cannot share the machine come last."""
-    return sorted(jobs, key=lambda job: (job.cpus > 1, isinstance(job, VmJob), -expected_seconds(job)))
+    """Puts large and long jobs first, so that small ones fill the gaps. Those that share with few others come last."""
+
+    def rank(job: Job) -> tuple[bool, bool, float, int]:
+        return math.isinf(job.cpus), isinstance(job, VmJob), -job.cpus, -expected_seconds(job)
+
+    return sorted(jobs, key=rank)
 
 
 def _lines(name: str) -> list[str]:

@@ -6,8 +6,8 @@ from deploy.harness.jobs import ScriptJob
 
 # A job that compiles has the machine to itself. It would starve the others, and may replace the binary for a while.
 ALONE = {"cpus": math.inf, "is_sampled": False}
-# The lock of the jobs that would starve each other. Two runs of deploy.sh would also give their hosts the same names.
-CPU_BOUND = "cpu-bound"
+# These miss their deadlines unless they get most of two CPUs. Two runs of deploy.sh would also share host names.
+CPU_BOUND = {"cpus": 1.5, "lock": "cpu-bound"}
 LIFECYCLE_SEEDS = range(1, 31)
 RELEASES_WITH_INIT = ("0.3.0", "0.4.0")
 # Those that need no other build. `make jepsen` runs them all.
@@ -33,13 +33,13 @@ def deployment(name, phases, **environment):
         command=["deploy/test/deploy.sh", "{binary}"],
         environment={"SHORT": "1", "PHASES": f"up {phases}", **environment},
         packages=["hosts", "deb"],
-        lock=CPU_BOUND,
+        **CPU_BOUND,
     )
 
 
 def jepsen(name):
     command = ["deploy/test/jepsen.sh", "{binary}", name]
-    return ScriptJob(scenario=f"jepsen/{name}", command=command, packages=["jepsen"], lock=CPU_BOUND)
+    return ScriptJob(scenario=f"jepsen/{name}", command=command, packages=["jepsen"], **CPU_BOUND)
 
 
 def make(scenario, *arguments):
