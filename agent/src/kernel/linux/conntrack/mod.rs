@@ -8,6 +8,7 @@
 //! Invariant: a TCP connection to an endpoint that a later batch serves again is not deleted. The same holds for flows
 //! of any protocol in the sweep at startup.
 
+mod filter;
 mod reset;
 mod socket;
 mod table;
@@ -19,6 +20,7 @@ use crate::plan::flows::{Flow, FlowSelector, Frontend, ReplySource};
 use crate::plan::service::Protocol;
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::lock::ignore_poison;
+use filter::Filter;
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike as _;
 pub(crate) use reset::reset_connections;
@@ -31,7 +33,7 @@ use std::sync::{Arc, Condvar, Mutex};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 pub use table::FlowTuple;
-use table::{Entry, Filter, Table};
+use table::{Entry, Table};
 use throttle::{Throttle, has_same_pause};
 
 /// A scan uses one filtered dump per address if the table has at least this many flows per address, up to

@@ -9,9 +9,10 @@
 //! replaces them.
 
 use super::table::{
-    DELETE, DESTINATION_PORT, Entry, Filter, FlowTuple, GET, ID, MARK, NEW, NFGENMSG_BYTES, PROTOCOL_STATE, SEEN_REPLY,
-    STATUS, TCP, TCP_STATE, TUPLE_ORIGINAL, TUPLE_PROTOCOL, TUPLE_REPLY, Table, put_tuple,
+    DELETE, DESTINATION_PORT, Entry, FlowTuple, GET, ID, MARK, NEW, NFGENMSG_BYTES, PROTOCOL_STATE, SEEN_REPLY, STATUS,
+    TCP, TCP_STATE, TUPLE_ORIGINAL, TUPLE_PROTOCOL, TUPLE_REPLY, Table, put_tuple,
 };
+use crate::kernel::linux::conntrack::filter::Filter;
 use crate::kernel::linux::nftables::netlink::family_number;
 use crate::kernel::linux::wire::{
     CREATE, EXCLUSIVE, NetlinkSocket, Request, find_attribute, octets, put_attribute, put_nested,

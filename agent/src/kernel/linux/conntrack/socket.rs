@@ -1,6 +1,7 @@
 //! Reads and deletes conntrack entries on the calling thread, for flows that no data plane manages.
 
-use crate::kernel::linux::conntrack::table::{Filter, FlowTuple, Table};
+use crate::kernel::linux::conntrack::filter::Filter;
+use crate::kernel::linux::conntrack::table::{FlowTuple, Table};
 use crate::plan::Family;
 use crate::plan::flows::{FlowSelector, Frontend, ReplySource};
 use crate::plan::host::DNS_ADDRESS;

@@ -8,12 +8,13 @@
 //! (`nf_ct_get_id`), and a client that reuses its port gets the same of both. Closed connections are therefore skipped.
 //! A new connection replaces such an entry anyway, and the rules select its endpoint.
 
+use super::filter::Filter;
 use crate::kernel::linux::nftables::netlink::{family_number, messages, put_message};
 use crate::kernel::linux::wire::{
     ACK, DONE, DUMP, ERROR, NESTED, REQUEST, attributes, check_status, find_attribute, put_attribute, put_nested, send,
 };
 use crate::plan::Family;
-use crate::plan::flows::{Flow, FlowSelector, ReplySource};
+use crate::plan::flows::Flow;
 use crate::plan::host::{ADMITTED_FLOW_MARK, SERVICE_FLOW_MARK};
 use crate::plan::service::Protocol;
 use netlink_sys::{Socket, SocketAddr as NetlinkAddress, protocols::NETLINK_NETFILTER};
@@ -46,12 +47,11 @@ pub(super) const MARK: u16 = 8;
 pub(super) const ID: u16 = 12;
 const ZONE: u16 = 18;
 const MARK_MASK: u16 = 21;
-const FILTER: u16 = 25;
 const STATUS_MASK: u16 = 26;
-const TUPLE_IP: u16 = 1;
+pub(super) const TUPLE_IP: u16 = 1;
 pub(super) const TUPLE_PROTOCOL: u16 = 2;
-const PROTOCOL_NUMBER: u16 = 1;
-const SOURCE_PORT: u16 = 2;
+pub(super) const PROTOCOL_NUMBER: u16 = 1;
+pub(super) const SOURCE_PORT: u16 = 2;
 pub(super) const DESTINATION_PORT: u16 = 3;
 pub(super) const TCP: u16 = 1;
 pub(super) const TCP_STATE: u16 = 1;
@@ -67,13 +67,6 @@ const SYN_RECEIVED: u8 = 2;
 const OPEN: RangeInclusive<u8> = 2..=5;
 /// TCP_CONNTRACK_TIME_WAIT: both ends have closed the connection.
 const TIME_WAIT: u8 = 7;
-
-// Flags that select the tuple fields that a dump filter compares (since Linux 5.8, net/netfilter/nf_internals.h).
-const BY_SOURCE: u32 = 1;
-const BY_DESTINATION: u32 = 1 << 1;
-const BY_PROTOCOL: u32 = 1 << 3;
-const BY_SOURCE_PORT: u32 = 1 << 4;
-const BY_DESTINATION_PORT: u32 = 1 << 5;
 
 /// Identifies a flow that this host opened, by the addresses of its first packet.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -112,106 +105,6 @@ pub(super) struct Entry<'a> {
     pub(super) reply_destination: SocketAddr,
     tuple: &'a [u8],
     pub(super) id: &'a [u8],
-}
-
-/// A dump filter with the fields that all requests of a dump have in common, so that the kernel returns fewer entries.
-/// A kernel without filter support returns all entries.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Filter {
-    protocol: Option<Protocol>,
-    /// If set, it is compared instead of the destination.
-    source: Option<SocketAddr>,
-    destination: (Option<IpAddr>, Option<u16>),
-    reply_source: (Option<IpAddr>, Option<u16>),
-}
-
-impl Filter {
-    pub(super) fn udp() -> Self {
-        Self { protocol: Some(Protocol::Udp), ..Self::default() }
-    }
-
-    /// Returns the narrowest filter that matches all of `flows`, which should not be empty.
-    pub(super) fn common<'a>(flows: impl Iterator<Item = &'a FlowSelector>) -> Self {
-        let filter_for = |flows: &FlowSelector| {
-            let port = if let ReplySource::By(endpoint) = flows.answered { Some(endpoint.port()) } else { None };
-            Self {
-                protocol: Some(flows.frontend.protocol),
-                source: None,
-                destination: (flows.frontend.address, Some(flows.frontend.port)),
-                reply_source: (flows.reply_address(), port),
-            }
-        };
-        flows.map(filter_for).reduce(Self::common_with).unwrap_or_default()
-    }
-
-    /// Returns the filter for the UDP flows that start at `source`.
-    pub(super) fn udp_from(source: SocketAddr) -> Self {
-        Self { protocol: Some(Protocol::Udp), source: Some(source), ..Self::default() }
-    }
-
-    /// Keeps only the fields on which both filters agree.
-    fn common_with(self, other: Self) -> Self {
-        fn same<T: PartialEq>(this: Option<T>, other: Option<T>) -> Option<T> {
-            this.filter(|this| other.as_ref() == Some(this))
-        }
-        let protocol = same(self.protocol, other.protocol);
-        let common_end = |this: (Option<IpAddr>, Option<u16>), other: (Option<IpAddr>, Option<u16>)| {
-            // The kernel compares ports only if the filter also has a protocol.
-            (same(this.0, other.0), same(this.1, other.1).filter(|_| protocol.is_some()))
-        };
-        Self {
-            protocol,
-            source: same(self.source, other.source),
-            destination: common_end(self.destination, other.destination),
-            reply_source: common_end(self.reply_source, other.reply_source),
-        }
-    }
-
-    fn write(self, family: Family, out: &mut Vec<u8>) {
-        let end = self.source.map_or(self.destination, |source| (Some(source.ip()), Some(source.port())));
-        let original = self.write_tuple(out, TUPLE_ORIGINAL, end, family, self.source.is_some());
-        let reply = self.write_tuple(out, TUPLE_REPLY, self.reply_source, family, true);
-        if original == 0 && reply == 0 {
-            return;
-        }
-        put_nested(out, FILTER, |out| {
-            for (kind, compared) in [(1, original), (2, reply)] {
-                if compared != 0 {
-                    put_attribute(out, kind, &compared.to_ne_bytes());
-                }
-            }
-        });
-    }
-
-    /// Writes one end of a tuple and returns the flags of the fields to compare.
-    fn write_tuple(
-        self,
-        out: &mut Vec<u8>,
-        kind: u16,
-        (address, port): (Option<IpAddr>, Option<u16>),
-        family: Family,
-        is_source: bool,
-    ) -> u32 {
-        let mut compared = 0;
-        put_nested(out, kind, |out| {
-            // Linux inverts the comparison of IPv6 addresses and returns the entries that differ (observed on 6.18).
-            if let Some(address) = address.filter(|_| family == Family::V4) {
-                compared |= if is_source { BY_SOURCE } else { BY_DESTINATION };
-                put_nested(out, TUPLE_IP, |out| put_ip(out, family, is_source, address));
-            }
-            if let Some(protocol) = self.protocol {
-                compared |= BY_PROTOCOL;
-                put_nested(out, TUPLE_PROTOCOL, |out| {
-                    put_attribute(out, PROTOCOL_NUMBER, &[protocol_number(protocol)]);
-                    if let Some(port) = port {
-                        compared |= if is_source { BY_SOURCE_PORT } else { BY_DESTINATION_PORT };
-                        put_attribute(out, if is_source { SOURCE_PORT } else { DESTINATION_PORT }, &port.to_be_bytes());
-                    }
-                });
-            }
-        });
-        compared
-    }
 }
 
 /// Deletes entries and returns how many still existed.
@@ -323,7 +216,7 @@ impl Table {
         on_entries: impl FnMut(Vec<Entry<'_>>, Delete<'_>) -> io::Result<usize>,
     ) -> io::Result<usize> {
         let write_filter = |out: &mut Vec<u8>| {
-            Filter { protocol: Some(Protocol::Tcp), ..Filter::default() }.write(family, out);
+            Filter::tcp().write(family, out);
             put_attribute(out, MARK, &SERVICE_FLOW_MARK.to_be_bytes());
             put_attribute(out, MARK_MASK, &SERVICE_FLOW_MARK.to_be_bytes());
             if only_unanswered {
@@ -480,7 +373,7 @@ pub(super) fn put_tuple(out: &mut Vec<u8>, kind: u16, flow: &FlowTuple) {
     });
 }
 
-fn put_ip(out: &mut Vec<u8>, family: Family, is_source: bool, address: IpAddr) {
+pub(super) fn put_ip(out: &mut Vec<u8>, family: Family, is_source: bool, address: IpAddr) {
     match address {
         IpAddr::V4(address) => put_attribute(out, address_kind(family, is_source), &address.octets()),
         IpAddr::V6(address) => put_attribute(out, address_kind(family, is_source), &address.octets()),
@@ -497,7 +390,7 @@ fn address_kind(family: Family, is_source: bool) -> u16 {
 }
 
 /// Returns the IANA protocol number.
-fn protocol_number(protocol: Protocol) -> u8 {
+pub(super) fn protocol_number(protocol: Protocol) -> u8 {
     crate::plan::nftables::set::protocol_number(protocol)
 }
 
@@ -508,37 +401,6 @@ fn parse_protocol(value: &[u8]) -> Option<Protocol> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::plan::flows::Frontend;
-
-    fn flows(address: Option<&str>, endpoint: &str, protocol: Protocol) -> FlowSelector {
-        let frontend = Frontend { protocol, address: address.map(|ip| ip.parse().unwrap()), port: 53 };
-        FlowSelector { family: Family::V4, frontend, answered: ReplySource::By(endpoint.parse().unwrap()) }
-    }
-
-    #[test]
-    fn common_filter_keeps_only_shared_fields() {
-        let first = flows(Some("10.96.0.10"), "10.244.0.1:53", Protocol::Udp);
-        let exact = Filter::common([&first].into_iter());
-        let vip = Some("10.96.0.10".parse().unwrap());
-        let pod = Some("10.244.0.1".parse().unwrap());
-        let udp = Some(Protocol::Udp);
-        assert_eq!(
-            exact,
-            Filter { protocol: udp, source: None, destination: (vip, Some(53)), reply_source: (pod, Some(53)) }
-        );
-        let node_port = flows(None, "10.244.0.1:53", Protocol::Udp);
-        let common = Filter::common([&first, &node_port].into_iter());
-        assert_eq!(common, Filter { destination: (None, Some(53)), ..exact });
-        let tcp = flows(Some("10.96.0.10"), "10.244.0.1:53", Protocol::Tcp);
-        let common = Filter::common([&first, &tcp].into_iter());
-        assert_eq!(
-            common,
-            Filter { protocol: None, source: None, destination: (vip, None), reply_source: (pod, None) }
-        );
-        assert_eq!(Filter::common([&first, &node_port, &tcp].into_iter()).reply_source, (pod, None));
-        let unrelated = flows(None, "10.244.0.2:53", Protocol::Tcp);
-        assert_eq!(Filter::common([&first, &unrelated].into_iter()), Filter::default());
-    }
 
     #[test]
     fn parse_entry_rejects_garbage() {
