@@ -26,6 +26,11 @@ def progress(result: CaseResult) -> None:
 
 def failure(result: CaseResult) -> None:
     print(f"\n=== {_name(result)}")
+    for name, lines in result["logs"].items():
+        if lines:
+            print(f"--- end of the log of {name}")
+            print("\n".join(f"    {line[:MAX_LINE_LENGTH]}" for line in lines))
+    # These come last, because a long output is often cut to its end.
     for failed in result["failures"]:
         print(f"FAILED: {failed['check']}")
         details = failed["details"]
@@ -33,10 +38,6 @@ def failure(result: CaseResult) -> None:
             print(f"    {line[:MAX_LINE_LENGTH]}")
         if len(details) > MAX_DETAIL_LINES:
             print(f"    and {len(details) - MAX_DETAIL_LINES} more lines")
-    for name, lines in result["logs"].items():
-        if lines:
-            print(f"--- end of the log of {name}")
-            print("\n".join(f"    {line[:MAX_LINE_LENGTH]}" for line in lines))
 
 
 def _verdict(results: Sequence[CaseResult]) -> str:
