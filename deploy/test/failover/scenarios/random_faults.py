@@ -24,7 +24,7 @@ from deploy.test.failover.trial import Trial, timestamp
 NAME = "random-faults"
 SEEDS_WITH_PRIORITIES = (1009, 1030, 1039, 1042, 1054, 1059)
 DEFAULT_SEEDS = (*range(1, 21), *SEEDS_WITH_PRIORITIES, *model.SEEDS_WITH_STARVATION[:4])
-SHORT_SEEDS = (1, 2, 3, 4, 10)
+SHORT_SEEDS = (1, 2, 3, 4, 10, 20)
 # So many seeds fit into the time limit of one case, even if they fail.
 BATCH = 10
 
@@ -44,6 +44,7 @@ def start_cluster(lab, plan):
 def run_seeds(case, seeds):
     """Runs the seeds that have the case's data plane. A cluster serves until a seed fails or needs another shape."""
     plans = [plan for plan in sorted(map(model.plan, seeds), key=lambda plan: plan.shape) if plan.mode == case.mode]
+    case.expect("a seed has this data plane", [] if plans else [f"none of {seeds} has"])
     lab, shape, failures = None, None, []
     for number, plan in enumerate(plans, 1):
         if plan.shape != shape:
