@@ -17,6 +17,8 @@ from deploy.harness.process import Process
 from deploy.harness.system import Failure, wait_for
 
 PROGRAMS = Path(__file__).resolve().with_name("programs")
+# The programs need only the standard library. Without `site`, they start twice as fast in the user-mode kernel.
+PYTHON = (sys.executable, "-S")
 # Far less than the grace period, so a connection that waits for a lease to expire fails.
 TIMEOUT_SECONDS = 20
 
@@ -37,7 +39,7 @@ class Attempt:
 
 def backend_process(host: Host, *ports: int) -> Process:
     """Returns a server that answers with the host's name, not yet started."""
-    return Process(f"backend-{host.name}", *host.command(sys.executable, PROGRAMS / "backend.py", host.name, *ports))
+    return Process(f"backend-{host.name}", *host.command(*PYTHON, PROGRAMS / "backend.py", host.name, *ports))
 
 
 def silent_connections(backend: Process) -> list[str]:
@@ -51,7 +53,7 @@ def burst(host: Host, address: str, port: int, rate: int, seconds: float, timeou
 
 
 def _client(address: str, port: int, rate: int, timeout: float) -> list[object]:
-    return [sys.executable, PROGRAMS / "client.py", address, port, f"--rate={rate}", f"--timeout={timeout}"]
+    return [*PYTHON, PROGRAMS / "client.py", address, port, f"--rate={rate}", f"--timeout={timeout}"]
 
 
 def _parse(output: str) -> list[Attempt]:
