@@ -17,6 +17,8 @@ pub(crate) struct ClientFailures {
     /// An endpoint that is still in the rules has answered no client for seconds, although clients keep trying. Or this
     /// node drops the answers.
     pub(crate) persistent: BTreeSet<NamespacedName>,
+    /// This node drops an endpoint's answers to clients on other hosts.
+    pub(crate) unforwarded: BTreeSet<NamespacedName>,
 }
 
 /// When each Service last failed a client.

@@ -310,7 +310,8 @@ impl State {
 
     /// Returns the Services whose clients fail.
     pub(super) fn client_failures(&mut self, now: Instant) -> ClientFailures {
-        let mut persistent = self.unforwarded.services(LAPSE, now);
+        let unforwarded = self.unforwarded.services(LAPSE, now);
+        let mut persistent = unforwarded.clone();
         for endpoint in self.prober.persistently_silent(now) {
             for name in self.index.users_of(endpoint) {
                 let is_ejected = self.programmed.get(name).is_some_and(|ejected| ejected.contains_key(&endpoint));
@@ -319,7 +320,7 @@ impl State {
                 }
             }
         }
-        ClientFailures { recent: self.recent_failures.services(RECENT, now), persistent }
+        ClientFailures { recent: self.recent_failures.services(RECENT, now), persistent, unforwarded }
     }
 
     /// Marks the Services of `endpoint` as outdated.

@@ -387,8 +387,9 @@ impl Monitor {
         // These are tested thoroughly, and first if the query names no Service.
         let mut failing_services: BTreeSet<_> = self.failing.certain().map(|(key, _)| key.service.clone()).collect();
         failing_services.extend(self.client_failures.borrow().recent.iter().cloned());
+        let unforwarded = self.client_failures.borrow().unforwarded.clone();
         self.answers.spawn_local(async move {
-            let Answered { answer, failed } = queries.answer(&query, &failing_services).await;
+            let Answered { answer, failed } = queries.answer(&query, &failing_services, &unforwarded).await;
             // The caller may have given up. What failed is followed up all the same.
             let _ = reply.send(answer);
             failed

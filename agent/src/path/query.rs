@@ -92,7 +92,13 @@ impl Queries {
     }
 
     /// Answers a query within [`TIME_LIMIT`]. The Services that are `failing` come first, and get no light test.
-    pub async fn answer(&self, query: &PathQuery, failing: &BTreeSet<NamespacedName>) -> Answered {
+    /// Those whose replies are `unforwarded` on this node fail even if their probes pass.
+    pub async fn answer(
+        &self,
+        query: &PathQuery,
+        failing: &BTreeSet<NamespacedName>,
+        unforwarded: &BTreeSet<NamespacedName>,
+    ) -> Answered {
         let deadline = Instant::now() + TIME_LIMIT;
         self.wait_for_programming().await;
         self.prober.refresh();
@@ -115,7 +121,13 @@ impl Queries {
                     continue;
                 }
             };
+            // This node's own probes are not forwarded, and an observer's one real probe may get a local endpoint.
+            let drops_replies = key.scope == Scope::Own && unforwarded.contains(&key.service);
             match finding {
+                Finding::Passed | Finding::NotTested(_) if drops_replies => {
+                    let message = "the node drops the replies that it should forward to other hosts";
+                    results.push(key.result(this_node, PathOutcome::PathFailed, message));
+                }
                 Finding::Passed => results.push(key.result(this_node, PathOutcome::Passed, &gap)),
                 Finding::NotTested(reason) => results.push(key.result(this_node, PathOutcome::NotTested, &reason)),
                 Finding::Failed(fault) => {

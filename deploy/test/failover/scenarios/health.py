@@ -70,6 +70,20 @@ def unknown_firewall(lab, inbound):
         expect_healthy(lab, f"with IPv{family} open again", node)
 
 
+@scenario("blocked-replies", "a node drops its replies to one client", excluded={"ipvs": "IPVS has no such signal"})
+def blocked_replies(lab):
+    lab.start()
+    node = lab.nodes[2]
+    lab.keep_backends(*lab.others(node))
+    lab.start_load(lab.client, node.ip[4], lab.web.node_port)
+    expect_healthy(lab, "at first", node)
+    # Every probe still passes, as when an observer's one real probe gets the node's own endpoint.
+    with dropping(node.host, [4], "mangle", f"FORWARD -d {lab.client.ip[4]}"):
+        expect_finding(lab, "check reports it", ["drops the replies", node.name])
+        lab.case.expect_exit("why exits 1", 1, "why", "web")
+    expect_healthy(lab, "without the rule", node)
+
+
 @scenario("blocked-icmp", "a node drops echo requests", excluded=NOT_IN_IPVS)
 def blocked_icmp(lab):
     lab.start()
