@@ -2,10 +2,10 @@
 
 use crate::host::conditions::{CONNTRACK_TABLE_AVAILABLE, Reporter, without_fix};
 use crate::kernel::linux::{spawn_in_namespace, sysctl};
-use crate::timer::sleep_to_beat;
+use crate::timer::next_beat;
 use fairlead_proto::v1::{HostCondition, HostConditionState};
 use std::path::PathBuf;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
@@ -55,9 +55,11 @@ pub(super) async fn report(namespace: Option<PathBuf>, reporter: Reporter, cance
             }
             Err(error) => tracing::warn!(%error, "cannot read the size of the conntrack table"),
         }
+        // Overload does not stretch this interval, because a flood that fills the table overloads the host too.
+        let next_check = next_beat(Instant::now(), CHECK_INTERVAL);
         tokio::select! {
             () = cancel.cancelled() => return,
-            () = sleep_to_beat(CHECK_INTERVAL) => {}
+            () = tokio::time::sleep_until(next_check.into()) => {}
         }
     }
 }
