@@ -80,7 +80,8 @@ chmod 755 "$desk/initrd/init"
 
 share() { echo "local,mount_tag=$1,path=${2//,/,,},security_model=none,multidevs=remap"; }
 # Newer vector instructions are slow to emulate. With random addresses, qemu would translate a program at each start.
-timeout --kill-after=5 "$limit" "${qemu[@]}" -machine q35 -cpu Nehalem -m "$memory" -nic none -no-reboot \
+# The guest counts 1 ns for each instruction. On a slow or busy machine its clock slows down, so that no deadline is missed.
+timeout --kill-after=5 "$limit" "${qemu[@]}" -machine q35 -cpu Nehalem -icount shift=0 -m "$memory" -nic none -no-reboot \
   -display none -monitor none -serial stdio -kernel "$kernel/boot/vmlinuz-$release" -initrd "$desk/initrd.cpio" \
   -append 'console=ttyS0 loglevel=0 panic=-1 mitigations=off norandmaps init_on_alloc=0' -virtfs "$(share host /),readonly=on" \
   -virtfs "$(share status "$desk/status")" -virtfs "$(share folder "$folder")" < /dev/null &
