@@ -99,12 +99,14 @@ def serve(host, port, name, address="::"):
         _received.add(request)
         return f"{name} {peer[0].removeprefix('::ffff:')}\n".encode()
 
-    def answer_datagram():
+    def answer_datagrams():
+        # An empty queue raises an OSError.
         with contextlib.suppress(OSError):
-            request, control, _, peer = datagram.recvmsg(512, 512)
-            # The reply comes from the address that was asked, and leaves by the routing table's interface.
-            control = [(level, kind, data[:16] + bytes(4)) for level, kind, data in control]
-            datagram.sendmsg([answer(request, peer)], control, 0, peer)
+            while True:
+                request, control, _, peer = datagram.recvmsg(512, 512)
+                # The reply comes from the address that was asked, and leaves by the routing table's interface.
+                control = [(level, kind, data[:16] + bytes(4)) for level, kind, data in control]
+                datagram.sendmsg([answer(request, peer)], control, 0, peer)
 
     async def answer_connection(connection, peer):
         with connection, contextlib.suppress(OSError):
@@ -112,7 +114,7 @@ def serve(host, port, name, address="::"):
                 await _loop().sock_sendall(connection, answer(request, peer))
 
     async def accept():
-        _loop().add_reader(datagram, answer_datagram)
+        _loop().add_reader(datagram, answer_datagrams)
         while True:
             task = asyncio.create_task(answer_connection(*await _loop().sock_accept(stream)))
             _tasks.add(task)
@@ -160,8 +162,12 @@ async def _request(flow):
 
 async def _request_all(paths, seconds):
     tasks = [asyncio.create_task(_request(flow)) for flow in paths]
-    if awaited := [task for flow, task in zip(paths, tasks, strict=True) if flow.servers]:
-        await asyncio.wait(awaited, timeout=seconds)
+    awaited = [task for flow, task in zip(paths, tasks, strict=True) if flow.servers]
+    # The time counts from the last outcome, because an emulated machine can need longer than that for all of them.
+    while awaited:
+        ended, awaited = await asyncio.wait(awaited, timeout=seconds, return_when=asyncio.FIRST_COMPLETED)
+        if not ended:
+            break
     # Several turns of the loop, so that a stall of this process cannot use up the whole time.
     for _ in range(10):
         await asyncio.wait(tasks, timeout=0.02)
