@@ -51,6 +51,7 @@ test: ## run all tests (needs root; FILTER='test(dns)' selects tests; SHORT=1 sk
 	@deploy/build/rocksdb.sh
 	@deploy/build/kubectl.sh > /dev/null || echo "make: kubectl is not available, so the tests that use it will fail" >&2
 	@deploy/build/python-client.sh > /dev/null
+	@deploy/vm/kernel.sh > /dev/null || echo "make: the user-mode kernel is not available, so the IPVS tests will fail" >&2
 	@deploy/build/conda.sh grpcurl > /dev/null || echo "make: grpcurl is not available, so the tests that use it will fail" >&2
 	@deploy/build/test.sh $(if $(SKIP_UNIT),integration,all)
 

@@ -5,7 +5,7 @@
 set -euo pipefail
 here=$(cd "$(dirname "$0")" && pwd)
 program=$(realpath "$1") sizes=${IPVS_SERVICES:-1000,10000,45000}
-echo "== ipvs: $(linux.uml --version 2> /dev/null | head -n 1), a user-mode kernel on one of $(nproc) cores"
+echo "== ipvs: $("$("$here/../vm/kernel.sh")/linux.uml" --version 2> /dev/null | head -n 1), a user-mode kernel on one of $(nproc) cores"
 "$here/../vm/run.sh" -m 3G -t 1200 -- "$program" "$sizes" "${IPVS_PEER_SERVICES:-10000}"
 
 # A shared machine may be twice as fast a minute later, and one core faster than the other: the least and the most services

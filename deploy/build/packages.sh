@@ -19,7 +19,7 @@ for purpose in "$@"; do
     deb) packages+=(binutils dpkg-dev python3-minimal) ;;
     dist) packages+=(debian-archive-keyring iproute2 qemu-user-static rpm umoci util-linux) ;;
     package) packages+=(mmdebstrap systemd-container lintian bind9-dnsutils podman runc) ;;
-    vm) packages+=(user-mode-linux kmod ipset ipvsadm gcc) ;;
+    vm) packages+=(debian-archive-keyring patchelf kmod ipset ipvsadm gcc) ;;
     qemu) packages+=(busybox-static conntrack cpio kmod debian-archive-keyring) ;;
     bench-pods) packages+=(iperf3 wireguard-tools) ;;
     demo) packages+=(nginx curl bind9-dnsutils procps) ;;

@@ -17,12 +17,13 @@ while getopts m:t:w:e: option; do
 done
 shift $((OPTIND - 1))
 [ $# -gt 0 ] || { sed -n '2,7s/^# //p' "$0" >&2; exit 125; }
-kernel=$(command -v linux.uml || true)
-modules=/usr/lib/uml/modules
-if [ -z "$kernel" ] || ! { command -v modprobe && command -v cc; } > /dev/null; then
-  echo "run.sh: no user-mode kernel here: apt-get install user-mode-linux kmod ipset ipvsadm gcc" >&2
+if ! { command -v patchelf && command -v modprobe && command -v cc; } > /dev/null; then
+  echo "run.sh: the user-mode kernel needs: deploy/build/packages.sh vm" >&2
   exit 125
 fi
+unpacked=$("$(dirname "$0")/kernel.sh") || exit 125
+kernel=$unpacked/linux.uml
+modules=$unpacked/modules
 
 # The files that guest and host talk through.
 desk=$(mktemp -d -t fairlead-vm.XXXXXX)

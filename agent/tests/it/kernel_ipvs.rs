@@ -1,7 +1,7 @@
 //! Tests the IPVS data plane with real packets. The tests run in a User-mode Linux guest, because few test hosts have
 //! IPVS.
 //!
-//! Requires the user-mode-linux, kmod, ipset, ipvsadm, iptables, iproute2 and conntrack packages. The tests fail rather
+//! Requires the patchelf, kmod, ipset, ipvsadm, iptables, iproute2 and conntrack packages. The tests fail rather
 //! than skip without them. A guest is slow and takes seconds to boot, so each test runs several scenarios in sequence.
 
 use crate::common::agent::{Agent, Traffic, assert_within};
