@@ -27,9 +27,9 @@ for purpose in "$@"; do
     kubectl) packages+=(python3-venv) ;;
     jepsen) packages+=(faketime) ;;
     lint) packages+=(git python3-venv shellcheck) ;;
-    hosts) packages+=(systemd-container mmdebstrap openssh-client python3-venv iproute2 nftables procps binutils jq bc patchelf dnsmasq-base) ;;
+    hosts) packages+=(systemd-container mmdebstrap openssh-client python3-venv iproute2 nftables procps binutils jq bc patchelf dnsmasq-base busybox-static) ;;
     host-profiles)
-      packages+=(podman netavark aardvark-dns uidmap slirp4netns busybox-static ufw firewalld dbus-daemon procps util-linux debian-archive-keyring)
+      packages+=(podman netavark aardvark-dns uidmap slirp4netns busybox-static conntrack ufw firewalld dbus-daemon procps util-linux debian-archive-keyring)
       # Docker's own packages conflict with Debian's. Where they are installed, the tests use them.
       vendor=$(dpkg-query -W -f ' ${db:Status-Status}' docker-ce docker-ce-cli containerd.io 2> /dev/null || true)
       [[ $vendor == *" installed"* ]] || packages+=(docker.io runc) ;;
