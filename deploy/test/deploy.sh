@@ -13,7 +13,9 @@ released=${RELEASED:+$(realpath -m "$RELEASED")}
 cd "$(dirname "$0")"
 [ -x "$fairlead" ] || { echo "deploy.sh: $fairlead is not there" >&2; exit 1; }
 [ "$(id -u)" = 0 ] || { echo "deploy.sh: containers and network namespaces need root" >&2; exit 1; }
+kept_cache=${FAIRLEAD_CACHE:-}
 unset "${!FAIRLEAD_@}" "${!ANSIBLE_@}" 2> /dev/null || true
+[ -z "$kept_cache" ] || export FAIRLEAD_CACHE=$kept_cache
 hosts=./hosts.sh
 run=$($hosts folder)
 short=${SHORT:-}
