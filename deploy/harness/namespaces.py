@@ -28,8 +28,12 @@ def start(body: Callable[[], None], seconds: float | None = None) -> int:
 
 
 def exit_on_signals() -> None:
-    """Makes SIGINT and SIGTERM unwind the stack, so that the caller of `start` can clean up."""
-    for number in (signal.SIGINT, signal.SIGTERM):
+    """Makes the signals that end a program unwind the stack, so that the caller of `start` can clean up."""
+    numbers = [signal.SIGINT, signal.SIGTERM]
+    is_under_nohup = signal.getsignal(signal.SIGHUP) == signal.SIG_IGN
+    if not is_under_nohup:
+        numbers.append(signal.SIGHUP)
+    for number in numbers:
         signal.signal(number, lambda number, _: sys.exit(128 + number))
 
 
