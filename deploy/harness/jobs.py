@@ -21,6 +21,10 @@ CASE_SECONDS = 900
 # Includes the time to boot.
 VM_SECONDS = 1200
 SCRIPT_LOG_LINES = 120
+# The time in which a script that was told to stop must remove its hosts.
+SCRIPT_CLEANUP_SECONDS = 120
+# The exit status of timeout(1) when the time is up.
+TIMED_OUT = 124
 
 
 @dataclass
@@ -151,17 +155,17 @@ class ScriptJob(Job):
     # `{binary}` stands for the program under test.
     command: Sequence[str]
     environment: Mapping[str, str] = field(default_factory=dict)
+    limit_seconds: float = 3600
 
     def start(self, settings: Settings, output: Path, cpu: int) -> int:
         command = [word.format(binary=settings.binary) for word in self.command]
-        return _spawn(command, self.environment, output)
-
-    def stop(self, pid: int) -> None:
-        # A shell cleans up only after its current command has ended.
-        os.killpg(pid, signal.SIGTERM)
+        # It signals the whole process group, also for `stop`. A shell cleans up only after its command has ended.
+        timeout = ["timeout", f"--kill-after={SCRIPT_CLEANUP_SECONDS}", self.limit_seconds]
+        return _spawn([*timeout, *command], self.environment, output)
 
     def result(self, output: str, exit_code: int) -> CaseResult:
-        result = self.result_of_one_check("the script passes", [f"it exited with {exit_code}"] if exit_code else [])
+        problem = "it did not end in time" if exit_code == TIMED_OUT else f"it exited with {exit_code}"
+        result = self.result_of_one_check("the script passes", [problem] if exit_code else [])
         if exit_code:
             result["logs"] = {self.command[0]: output.splitlines()[-SCRIPT_LOG_LINES:]}
         return result

@@ -5,7 +5,7 @@ import math
 from deploy.harness.jobs import ScriptJob
 
 # A job that compiles has the machine to itself. It would starve the others, and may replace the binary for a while.
-ALONE = {"cpus": math.inf, "is_sampled": False}
+ALONE = {"cpus": math.inf, "is_sampled": False, "limit_seconds": 6 * 3600}
 # These miss their deadlines unless they get most of two CPUs. Two runs of deploy.sh would also share host names.
 CPU_BOUND = {"cpus": 1.5, "lock": "cpu-bound"}
 LIFECYCLE_SEEDS = range(1, 31)
@@ -44,7 +44,7 @@ def jepsen(name):
 
 def make(scenario, *arguments):
     # The variables that have selected this job must not narrow its target down.
-    cleared = dict.fromkeys(("MAKEFLAGS", "ONLY", "SHORT"), "")
+    cleared = dict.fromkeys(("MAKEFLAGS", "ONLY", "SHORT", "FILTER", "SKIP_UNIT"), "")
     return ScriptJob(scenario=scenario, command=["make", *arguments], environment=cleared, **ALONE)
 
 

@@ -51,6 +51,12 @@ class RunnerTest(unittest.TestCase):
             self.assertFalse(scheduler.can_start(in_vm, [script()], 2, most))
             self.assertFalse(scheduler.can_start(in_vm, [in_vm, in_vm], 2, most))
 
+    def test_script_that_hangs_fails_with_its_output(self):
+        job = ScriptJob(scenario="test/hang", command=["sh", "-c", "echo started; sleep 600"], limit_seconds=2)
+        (result,) = scheduler.run([job], Settings(Path(), False, 0, False, []), None)
+        self.assertEqual(result["failures"][0]["details"], ["it did not end in time"])
+        self.assertEqual(result["logs"]["sh"][0], "started")
+
     def test_record_survives_a_line_that_was_cut_short(self):
         jobs = [script("true"), script("false"), script("no-such-program")]
         with tempfile.TemporaryDirectory() as directory:
