@@ -27,8 +27,9 @@ MODULE := python3 -B -m
 CONTROL_PLANE_BENCH := $(MODULE) deploy.bench.control_plane $(FAIRLEAD) $(TARGET)/release/examples $(WITH_BASELINE)
 SUITES := test-dns test-failover test-hosts test-tools test-ui
 SELECTION = $(if $(SHORT),--short) $(if $(ONLY),--only '$(ONLY)') $(if $(MODES),--modes $(MODES)) $(if $(JOBS),--jobs $(JOBS))
-# Results count only for the sources that they were obtained with.
-RECORD ?= $(TARGET)/test-all/$(PROFILE)-$(shell { git rev-parse HEAD; git diff HEAD; } | sha256sum | cut -c 1-12).jsonl
+# Results count only for the sources and the form that they were obtained with.
+SOURCES = { git rev-parse HEAD; git diff HEAD; git ls-files -z --others --exclude-standard | xargs -0r cat; }
+RECORD ?= $(TARGET)/test-all/$(PROFILE)$(if $(SHORT),-short)-$(shell $(SOURCES) | sha256sum | cut -c 1-12).jsonl
 SAMPLE_SEED ?= $(shell git rev-parse HEAD)
 # Tests and benchmarks reuse ports, so they must not remember each other's servers.
 export FAIRLEAD_MEMBER_CACHE := off
@@ -67,13 +68,13 @@ test-all: ## run every test and scenario, continue where the last run stopped, a
 	@$(PREPARE) build
 	@$(BUILD) dev --bins
 	@$(BUILD) $(PROFILE)
-	@$(MODULE) deploy.test $(PROGRAM) $(SELECTION) --record $(RECORD)
+	@$(MODULE) deploy.test $(PROGRAM) $(SELECTION) --record $(RECORD) --make '$@ PROFILE=$(PROFILE)$(if $(SHORT), SHORT=1)'
 
 test-core: ## run the scenarios that CI always runs, with the dev build (needs root; SAMPLE=MINUTES adds others, chosen by the commit)
 	@$(PREPARE) build
 	@$(MODULE) unittest --quiet deploy.test.test_runner
 	@$(BUILD) dev --bins
-	@$(MODULE) deploy.test $(TARGET)/debug/fairlead --short $(SELECTION) $(if $(SAMPLE),--sample $(SAMPLE) --sample-seed '$(SAMPLE_SEED)')
+	@$(MODULE) deploy.test $(TARGET)/debug/fairlead --make $@ --short $(SELECTION) $(if $(SAMPLE),--sample $(SAMPLE) --sample-seed '$(SAMPLE_SEED)')
 
 test-deploy: ## test the Ansible collection on Debian hosts under load (needs root; SHORT=1 uses three hosts; PROFILE=dev builds faster)
 	@$(PREPARE) build run hosts

@@ -4,6 +4,7 @@ import argparse
 import contextlib
 import os
 import resource
+import signal
 import subprocess
 import sys
 import tempfile
@@ -43,6 +44,7 @@ class Runner:
         add("--record", type=Path, metavar="FILE", help="save the results, and skip the cases that have passed there")
         add("--jobs", type=partial(between, 1, 1000), help="cases that run at the same time; default: by the CPUs")
         add("--timeout", type=int, default=45, metavar="SECONDS", help="for Fairlead to apply a change")
+        add("--make", metavar="ARGUMENTS", help="print the commands that repeat cases as `make ARGUMENTS ONLY=...`")
         add("--in-vm", type=Path, help=argparse.SUPPRESS)
 
     def parse_arguments(self) -> argparse.Namespace:
@@ -63,6 +65,8 @@ class Runner:
         if not jobs:
             self.parser.error("; ".join(["no selected case can run", *{self._excluded[job] for job in selected}]))
         if arguments.list:
+            # Lets a reader such as `head` end the list.
+            signal.signal(signal.SIGPIPE, signal.SIG_DFL)
             for job in jobs:
                 print(f"{job.name:48}{job.definition.summary if isinstance(job, SandboxJob) else ''}".rstrip())
             return 0
@@ -118,6 +122,8 @@ class Runner:
     def _command_for(self, jobs: Sequence[Job]) -> str:
         flags = [*self.guest_flags, *(["--short"] if self.arguments.short else [])]
         names = ",".join(job.name for job in jobs)
+        if self.arguments.make:
+            return f"make {self.arguments.make} ONLY={names}"
         return " ".join([self.parser.prog, str(self.arguments.binary), *flags, "--only", names])
 
     def _run_jobs(self, jobs: list[Job], settings: Settings, record: Record) -> None:
