@@ -190,6 +190,8 @@ impl Announcer {
             self.responder.set_patience(self.context.shared.patience());
             self.read_conditions(&host);
             self.activate_programmed();
+            // A probe must not end while another node's claim is still unread.
+            self.answer(None);
             self.apply_changes();
 
             let may_ask = self.needs_confirmation && confirmation.is_none() && *connected.borrow();
@@ -240,7 +242,7 @@ impl Announcer {
                     }
                 }
                 received = self.sockets.receive() => match received {
-                    Ok(frame) => self.answer(frame),
+                    Ok(frame) => self.answer(Some(frame)),
                     Err(error) => self.announce_errors.record_failure(error),
                 },
                 () = timer.sleep_until(*EPOCH + wake_at.unwrap_or_default()), if wake_at.is_some() => {
@@ -354,9 +356,9 @@ impl Announcer {
         reports::publish_counts(&self.responder);
     }
 
-    /// Answers a frame, given with the index of its interface, together with those that wait behind it.
-    fn answer(&mut self, first: (u32, Vec<u8>)) {
-        let mut frames = vec![first];
+    /// Answers the frames that have arrived. `first` has been read already, and has the index of its interface.
+    fn answer(&mut self, first: Option<(u32, Vec<u8>)>) {
+        let mut frames = Vec::from_iter(first);
         while frames.len() < MAX_BATCH {
             match self.sockets.receive().now_or_never() {
                 Some(Ok(frame)) => frames.push(frame),
