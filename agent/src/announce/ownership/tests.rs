@@ -207,6 +207,17 @@ fn new_owner_leaves_the_address_with_a_successor_that_has_taken_over_meanwhile()
 }
 
 #[test]
+fn assignment_that_is_older_than_a_takeover_moves_nothing() {
+    let successors = ["n1", "n3"].map(NodeId::new).into();
+    let as_successor = Role { owner: NodeId::new("n2"), successors, generation: 4, ..role("n1") };
+    let mut ownership = Ownership::new(ms(0), as_successor, Family::V4, Fresh);
+    ownership.claimed(ms(100), claim("n3", 5, 1));
+    ownership.assigned(ms(200), role("n1"), Fresh);
+    assert_eq!(run(&mut ownership, 5_000), []);
+    assert_eq!(ownership.state(), State::Standby);
+}
+
+#[test]
 fn address_that_keeps_moving_waits_ever_longer_and_is_forgiven() {
     let mut damping = back_off::Damping::default();
     let mut waits = Vec::new();

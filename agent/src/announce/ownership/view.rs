@@ -4,6 +4,7 @@ use super::Ownership;
 use super::states::{Announcements, HandingOver, NeighborCaches, Phase};
 use crate::announce::role::{Freshness, Role};
 use crate::announce::signature::NodeId;
+use crate::announce::takeover::Holder;
 use crate::failover_timers::ownership::{HANDOVER_PERIOD, PROBE_VALIDITY};
 use std::time::Duration;
 
@@ -45,6 +46,8 @@ impl Ownership {
                     self.start_as_owner(now, freshness);
                 }
             }
+            // The assignment comes late. A single probe could miss a busy holder, and move the address twice more.
+            Phase::Standby(_) if self.watches_later_holder() => self.dispute(now),
             _ if is_move => self.start_as_owner(now, freshness),
             // The holder may have ceased to be a successor.
             Phase::Standby(_) => self.dispute(now),
@@ -64,9 +67,14 @@ impl Ownership {
 
     /// Returns whether this node watches the owner, or a node that has taken over from that owner.
     fn watches_current_holder(&self) -> bool {
-        let Some(holder) = self.watched() else { return false };
-        let has_taken_over = holder.signature().is_some_and(|theirs| theirs.term > self.role.term());
-        holder.node == self.role.owner || has_taken_over
+        let watches_owner = self.watched().is_some_and(|holder| holder.node == self.role.owner);
+        watches_owner || self.watches_later_holder()
+    }
+
+    /// Returns whether this node watches a node that has taken over since the present assignment.
+    fn watches_later_holder(&self) -> bool {
+        let signature = self.watched().and_then(Holder::signature);
+        signature.is_some_and(|theirs| theirs.term > self.role.term())
     }
 
     /// This node no longer has a role. `has_owner` says whether another node owns the address.
