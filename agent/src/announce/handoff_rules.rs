@@ -8,7 +8,7 @@
 //! have got stuck in it for [`DEAD_AFTER`], because its client would otherwise wait for minutes.
 //!
 //! The kernel lowers the copy's TTL but does not test it. The rules do, so that a packet cannot circle for ever between
-//! two nodes whose views differ.
+//! two nodes whose views differ. It is then dropped and not reset, because they soon agree and the client sends it again.
 
 use crate::announce::standby::DEAD_AFTER;
 use crate::kernel::catalog::HANDOFF_CHAIN;
@@ -77,7 +77,10 @@ impl HandoffRules {
             let send_to = |node| format!("dup to {node} device \"{interface}\" drop");
             let reset = format!("{matches} meta l4proto tcp reject with tcp reset");
             match action {
-                Action::PassTo(node) => handoff.push(format!("{matches} {ttl} > 1 {}", send_to(node))),
+                Action::PassTo(node) => {
+                    handoff.push(format!("{matches} {ttl} > 1 {}", send_to(node)));
+                    handoff.push(format!("{matches} drop"));
+                }
                 Action::ReturnTo(node) => {
                     handoff
                         .push(format!("{matches} {ttl} > {RETURNED_TTL} {ttl} set {RETURNED_TTL} {}", send_to(node)));
@@ -169,7 +172,7 @@ impl HandoffRules {
                     matches += &format!(" -m {ttl} --{ttl}-eq {RETURNED_TTL}");
                 }
                 // TEE sends a copy and lets the original go on.
-                passing.push(format!("{matches} -j TEE --gateway {node} --oif {interface}"));
+                passing.push(format!("{matches} -m {ttl} --{ttl}-gt 1 -j TEE --gateway {node} --oif {interface}"));
                 passing.push(format!("{matches} -j DROP"));
             }
         }
@@ -180,7 +183,6 @@ impl HandoffRules {
         if !self.passes_invalid {
             rules.push("-p tcp --tcp-flags FIN,RST NONE -m conntrack --ctstate INVALID -j RETURN".to_owned());
         }
-        rules.push(format!("-m {ttl} --{ttl}-lt 2 -j RETURN"));
         rules.extend(passing);
         let jump = Jump { from: "PREROUTING", matches: String::new(), position: Position::Anywhere };
         Some(Chain { name: HANDOFF_CHAIN, rules, jumps: vec![jump] })

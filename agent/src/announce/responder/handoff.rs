@@ -116,6 +116,13 @@ impl Responder {
                     handoffs.push(Handoff { interface: interface.to_owned(), action, is_former_holder });
                 }
             }
+            // Clients use this node until the new owner answers. If that is an earlier holder, its connections would
+            // meanwhile depend on the oldest holder, which may have just resumed from a pause and have no rules yet.
+            if self.state(*ip) == Some(State::HandingOver)
+                && let Some(as_holder) = self.handoffs.wanted.get(ip)
+            {
+                handoffs.clone_from(as_holder);
+            }
             if !handoffs.is_empty() {
                 wanted.insert(*ip, handoffs);
             }
@@ -124,11 +131,15 @@ impl Responder {
         former_holders
     }
 
+    fn state(&self, ip: IpAddr) -> Option<State> {
+        self.addresses.get(ip).map(|address| address.ownership.state())
+    }
+
     /// Returns `None` if this node has nothing to do with the connections of other holders.
     fn place(&self, ip: IpAddr, history: &History) -> Option<Place> {
         let own = NodeId::new(&self.node_name);
         let mut holders = history.latest_first();
-        let state = self.addresses.get(ip).map(|address| address.ownership.state());
+        let state = self.state(ip);
         // A node that probes will come after all others, and needs the rules by then.
         let is_latest = matches!(state, Some(State::Probing(_) | State::Holding)) || holders.first() == Some(&own);
         if is_latest {

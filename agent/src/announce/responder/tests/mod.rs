@@ -212,6 +212,23 @@ fn holder_that_returns_between_two_probes_keeps_its_connections() {
 }
 
 #[test]
+fn move_back_resets_nothing_while_the_first_holder_has_no_rules() {
+    let (mut lan, ip) = three_nodes(false);
+    lan.faults[1].is_stalled = true;
+    for node in [2, 3] {
+        lan.move_address(ip, node);
+        lan.run_for(ms(1_500));
+    }
+    lan.move_address(ip, 2);
+    for _ in 0..100 {
+        lan.run_for(ms(10));
+        assert!((1..=3).all(|node| lan.fate(ip, node) != Fate::Reset));
+    }
+    assert_eq!(lan.cache[&ip], 2);
+    assert_eq!([1, 2, 3].map(|node| lan.fate(ip, node)), [Fate::Delivered; 3]);
+}
+
+#[test]
 fn move_waits_for_its_handoff_but_not_for_long() {
     let answers_after = |installed_after: u64| {
         let mut responder = Responder::new("n1".into(), interfaces(&[link("eth0", "", &["192.0.2.1/24"])]), 40);
