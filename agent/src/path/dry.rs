@@ -115,7 +115,7 @@ impl Prober {
         let address = addresses.iter().filter_map(|text| text.parse().ok()).find(is_on_segment)?;
         let of_node = EthernetSegment { address, holder: None, may_have_several: true, ..segment.clone() };
         match self.neighbors.resolve(&of_node, name, FRESH).await {
-            Answer::One(mac) => Some(mac),
+            Answer::One(holder) => Some(holder.mac),
             Answer::Nobody | Answer::Several(..) | Answer::Unknown(_) => None,
         }
     }

@@ -3,7 +3,7 @@
 //! These are broadcasts, which switches limit, so answers are remembered and questions have a budget.
 
 use super::target::EthernetSegment;
-use super::wire::{Received, Subscription, Topic, Wire};
+use super::wire::{Neighbor, Received, Subscription, Topic, Wire};
 use crate::packet::{self, Mac};
 use futures::FutureExt as _;
 use futures::future::{LocalBoxFuture, Shared};
@@ -38,7 +38,7 @@ const MAX_FAILURE_AGE: Duration = Duration::from_secs(3);
 /// Who answers for an address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Answer {
-    One(Mac),
+    One(Neighbor),
     Nobody,
     /// Two hosts, the lower address first.
     Several(Mac, Mac),
@@ -128,7 +128,7 @@ impl Neighbors {
             return last.answer.await;
         }
         match segment.holder {
-            Some(holder) => Answer::One(holder),
+            Some(mac) => Answer::One(Neighbor { mac, has_failing_clients: false }),
             None => Answer::Unknown("the limit on ARP and NDP requests is reached".to_owned()),
         }
     }
@@ -184,9 +184,9 @@ async fn ask(wire: Rc<Wire>, segment: EthernetSegment) -> io::Result<Answer> {
         }
         let deadline = Instant::now() + SECOND_ANSWER_WAIT;
         while let Some(other) = next_answer(&mut subscription, deadline).await {
-            if other != first {
+            if other.mac != first.mac {
                 // The order is fixed, so that the condition's message does not depend on who was faster.
-                return Ok(Answer::Several(first.min(other), first.max(other)));
+                return Ok(Answer::Several(first.mac.min(other.mac), first.mac.max(other.mac)));
             }
         }
         return Ok(Answer::One(first));
@@ -200,9 +200,9 @@ async fn ask(wire: Rc<Wire>, segment: EthernetSegment) -> io::Result<Answer> {
 }
 
 /// Returns the next host that answers, or `None` at the deadline.
-async fn next_answer(subscription: &mut Subscription, deadline: Instant) -> Option<Mac> {
+async fn next_answer(subscription: &mut Subscription, deadline: Instant) -> Option<Neighbor> {
     match timeout_at(deadline, subscription.receive()).await {
-        Ok(Received::Neighbor(mac)) => Some(mac),
+        Ok(Received::Neighbor(neighbor)) => Some(neighbor),
         Ok(Received::Reply(_)) | Err(_) => None,
     }
 }
@@ -214,6 +214,7 @@ mod tests {
     use tokio::time::{sleep, timeout};
 
     const SECOND: Duration = Duration::from_secs(1);
+    const HOLDER: Neighbor = Neighbor { mac: [4; 6], has_failing_clients: false };
 
     /// Resolves one address, with answers that may be a second old. A new look-up gets `answer` after 100 ms.
     async fn resolve(neighbors: &Neighbors, answer: Answer) -> Answer {
@@ -240,7 +241,7 @@ mod tests {
             let neighbors = Neighbors::new(Wire::new());
             assert!(timeout(SECOND / 100, resolve(&neighbors, Answer::Nobody)).await.is_err());
             sleep(SECOND * 60).await;
-            assert_eq!(resolve(&neighbors, Answer::One([4; 6])).await, Answer::One([4; 6]));
+            assert_eq!(resolve(&neighbors, Answer::One(HOLDER)).await, Answer::One(HOLDER));
         };
         LocalSet::new().run_until(test).await;
     }
@@ -249,9 +250,9 @@ mod tests {
     async fn running_or_recent_lookup_is_shared() {
         let test = async {
             let neighbors = Neighbors::new(Wire::new());
-            assert!(timeout(SECOND / 100, resolve(&neighbors, Answer::One([4; 6]))).await.is_err());
-            assert_eq!(resolve(&neighbors, Answer::Nobody).await, Answer::One([4; 6]), "running");
-            assert_eq!(resolve(&neighbors, Answer::Nobody).await, Answer::One([4; 6]), "recent");
+            assert!(timeout(SECOND / 100, resolve(&neighbors, Answer::One(HOLDER))).await.is_err());
+            assert_eq!(resolve(&neighbors, Answer::Nobody).await, Answer::One(HOLDER), "running");
+            assert_eq!(resolve(&neighbors, Answer::Nobody).await, Answer::One(HOLDER), "recent");
         };
         LocalSet::new().run_until(test).await;
     }

@@ -315,6 +315,14 @@ impl Prober {
         self.through_path(key, plan, next_hop, count, kind).await
     }
 
+    /// Returns whether the path is a LoadBalancer address whose holder says that its clients keep failing.
+    pub async fn has_failing_clients(&self, key: &Key, plan: &Plan) -> bool {
+        let Some(segment) = &plan.segment else { return false };
+        let Some(owner) = key.scope.node() else { return false };
+        let answer = self.neighbors.resolve(segment, owner, FRESH).await;
+        matches!(answer, Answer::One(holder) if holder.has_failing_clients)
+    }
+
     /// Returns the host to which frames are sent, if the path needs one.
     async fn next_hop(&self, key: &Key, plan: &Plan, max_age: Duration) -> Step<Option<Mac>> {
         let Some(segment) = &plan.segment else {
@@ -329,7 +337,7 @@ impl Prober {
             return Ok(segment.holder);
         }
         match self.neighbors.resolve(segment, owner, max_age).await {
-            Answer::One(mac) => Ok(Some(mac)),
+            Answer::One(holder) => Ok(Some(holder.mac)),
             Answer::Nobody => Err(Finding::Failed(Fault::unanswered())),
             Answer::Several(first, second) => Err(Finding::Failed(Fault::contested(first, second))),
             Answer::Unknown(reason) => Err(Finding::NotTested(reason)),

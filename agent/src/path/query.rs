@@ -92,7 +92,7 @@ impl Queries {
     }
 
     /// Answers a query within [`TIME_LIMIT`]. The Services that are `failing` come first, and get no light test.
-    /// Those whose replies are `unforwarded` on this node fail even if their probes pass.
+    /// Those whose replies are `unforwarded` on this node pass only with a remark.
     pub async fn answer(
         &self,
         query: &PathQuery,
@@ -121,12 +121,12 @@ impl Queries {
                     continue;
                 }
             };
-            // This node's own probes are not forwarded, and an observer's one real probe may get a local endpoint.
+            // This node's own probes are not forwarded. The drops alone are no failure, because a client may be banned.
             let drops_replies = key.scope == Scope::Own && unforwarded.contains(&key.service);
             match finding {
-                Finding::Passed | Finding::NotTested(_) if drops_replies => {
-                    let message = "the node drops the replies that it should forward to other hosts";
-                    results.push(key.result(this_node, PathOutcome::PathFailed, message));
+                Finding::Passed if drops_replies => {
+                    let remark = "the node has just dropped replies to a client on another host";
+                    results.push(key.result(this_node, PathOutcome::Passed, remark));
                 }
                 Finding::Passed => results.push(key.result(this_node, PathOutcome::Passed, &gap)),
                 Finding::NotTested(reason) => results.push(key.result(this_node, PathOutcome::NotTested, &reason)),
@@ -242,8 +242,9 @@ impl Tester {
         // The semaphore is never closed, so this is always a permit.
         let _permit = permits.acquire().await;
         if !is_suspect {
-            let (dry, real, endpoints) = futures::join!(self.passes_dry(), self.passes_real(), self.endpoints_accept());
-            if dry && real && endpoints {
+            let (dry, real, endpoints, clients) =
+                futures::join!(self.passes_dry(), self.passes_real(), self.endpoints_accept(), self.clients_pass());
+            if dry && real && endpoints && clients {
                 return Finding::Passed;
             }
         }
@@ -281,6 +282,12 @@ impl Tester {
             passes.borrow_mut().insert(key.clone(), Pass { plan: plan.clone(), at: Instant::now() });
         }
         has_passed
+    }
+
+    /// The one real probe may get the node's own endpoint, and then misses a fault in forwarding. Clients do not.
+    async fn clients_pass(&self) -> bool {
+        // An endpoint that admits only its clients' addresses would fail the thorough test.
+        self.plan.keeps_source || !self.prober.has_failing_clients(&self.key, &self.plan).await
     }
 
     async fn endpoints_accept(&self) -> bool {

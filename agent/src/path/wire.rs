@@ -14,11 +14,12 @@
 
 use super::kind::ProbeKind;
 use super::segment::{self, Layout, Reply};
+use crate::announce;
 use crate::kernel::linux::socket_buffers::grow_receive_buffer;
 use crate::packet::bpf::{self, Filter, Verdict};
 use crate::packet::ethernet::{self, ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6};
 use crate::packet::socket::{self, Egress, PacketSocket, Recipient};
-use crate::packet::{Mac, arp, ip, ndp, neighbor};
+use crate::packet::{Mac, arp, ip, ndp};
 use std::cell::{Cell, RefCell};
 use std::collections::BTreeMap;
 use std::io;
@@ -68,7 +69,15 @@ pub(super) enum Topic {
 pub(super) enum Received {
     Reply(Reply),
     /// This host has the address.
-    Neighbor(Mac),
+    Neighbor(Neighbor),
+}
+
+/// A host that answers for an address.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) struct Neighbor {
+    pub mac: Mac,
+    /// Whether it says in its signature that clients of the address keep failing.
+    pub has_failing_clients: bool,
 }
 
 /// The sockets. It must be used inside a `LocalSet`.
@@ -247,9 +256,10 @@ fn classify(frame: &[u8], interface: u32) -> Option<(Topic, Received)> {
         let topic = Topic::Replies { address, sequence: reply.sequence & BURST_MASK };
         return Some((topic, Received::Reply(reply)));
     }
-    let message = neighbor::parse(frame)?;
+    let message = announce::packet::parse(frame)?;
     let topic = Topic::Neighbors { address: message.claimed?, interface };
-    Some((topic, Received::Neighbor(message.sender)))
+    let has_failing_clients = message.signature.is_some_and(|signature| signature.has_failing_clients);
+    Some((topic, Received::Neighbor(Neighbor { mac: message.sender, has_failing_clients })))
 }
 
 impl Subscription {

@@ -9,6 +9,7 @@ from deploy.test.failover.lab import NOT_IN_IPVS, scenario
 from deploy.test.hosts.diagnosis import describe, findings
 
 CONDITION = "ServicePathAvailable"
+SEES_NO_DROPPED_REPLIES = {"ipvs": "in IPVS mode, a node does not notice the replies that it drops"}
 
 
 @contextlib.contextmanager
@@ -70,18 +71,22 @@ def unknown_firewall(lab, inbound):
         expect_healthy(lab, f"with IPv{family} open again", node)
 
 
-@scenario("blocked-replies", "a node drops its replies to one client", excluded={"ipvs": "IPVS has no such signal"})
+@scenario("blocked-replies", "a node drops the replies that it should forward", excluded=SEES_NO_DROPPED_REPLIES)
 def blocked_replies(lab):
     lab.start()
     node = lab.nodes[2]
-    lab.keep_backends(*lab.others(node))
-    lab.start_load(lab.client, node.ip[4], lab.web.node_port)
+    # Without a successor, nothing but `check` tests the address.
+    lab.select(node)
+    lab.create_pool("--node-selector=edge=true")
+    lab.start_load(lab.client, lab.create_load_balancer()[4])
     expect_healthy(lab, "at first", node)
-    # Every probe still passes, as when an observer's one real probe gets the node's own endpoint.
     with dropping(node.host, [4], "mangle", f"FORWARD -d {lab.client.ip[4]}"):
-        expect_finding(lab, "check reports it", ["drops the replies", node.name])
-        lab.case.expect_exit("why exits 1", 1, "why", "web")
-    expect_healthy(lab, "without the rule", node)
+        lab.expect_output("why mentions a banned client", ["has just dropped replies"], "why", "public")
+        expect_healthy(lab, "with a banned client", node)
+        # The real probes have just passed, and are not repeated for 30 s.
+        with dropping(node.host, [4], "mangle", "FORWARD -m conntrack --ctdir REPLY"):
+            lab.eventually("check exits 1", lambda: differs(lab.case.report("check").returncode, 1), seconds=20)
+    expect_healthy(lab, "without the rules", node)
 
 
 @scenario("blocked-icmp", "a node drops echo requests", excluded=NOT_IN_IPVS)
