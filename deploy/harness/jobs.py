@@ -134,8 +134,8 @@ class VmJob(SandboxJob):
         self.cpus = 1
         is_emulated = self.definition.vm_script == "qemu.sh"
         self.packages = [*self.packages, "qemu" if is_emulated else "vm"]
-        # Under emulation, the development build of CI is too slow.
-        self.is_sampled &= not is_emulated
+        # The development build of CI is too slow under emulation, and for a case that needs a whole CPU even outside.
+        self.is_sampled &= not is_emulated and suite.cpus < 1
 
     def start(self, settings: Settings, output: Path, cpu: int) -> int:
         # The kernel and its processes take turns, and handing over between CPUs is slow.
