@@ -8,6 +8,9 @@ shift
 if [ "$profile" = demo ]; then
   # A first build is the longest wait of a new user, and the demo needs no speed.
   deploy/build/rocksdb.sh
+  # Assertions and unwinding are much of unoptimized code. rustc's allocator is faster on huge pages.
+  export CARGO_PROFILE_DEV_DEBUG_ASSERTIONS=false CARGO_PROFILE_DEV_OVERFLOW_CHECKS=false CARGO_PROFILE_DEV_PANIC=abort
+  export MALLOC_CONF=thp:always,metadata_thp:always
   CARGO_PROFILE_DEV_OPT_LEVEL=0 CARGO_PROFILE_DEV_DEBUG=false CARGO_INCREMENTAL=0 \
     exec cargo build --locked --package fairlead --bin fairlead --no-default-features "$@"
 elif [ "$profile" = quick ]; then
