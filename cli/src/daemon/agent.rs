@@ -121,7 +121,7 @@ pub struct AgentArgs {
     /// TTL of the cluster's DNS records, from 0 to 3600 [default: the servers' value]
     #[arg(long, env = "FAIRLEAD_DNS_TTL", value_name = "SECONDS")]
     dns_ttl: Option<u32>,
-    /// How long stale DNS answers are served, such as 30m [default: 1h]
+    /// How long stale DNS answers are served, such as 30m [default: no limit]
     #[arg(long, env = "FAIRLEAD_DNS_MAX_STALE")]
     dns_max_stale: Option<String>,
     /// Seconds between heartbeats, which renew the node's lease; at least 1 [default: 10]

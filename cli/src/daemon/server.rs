@@ -118,7 +118,7 @@ pub struct ServerArgs {
     /// TTL of the cluster's DNS records, from 0 to 3600 [default: 5]
     #[arg(long, env = "FAIRLEAD_DNS_TTL", value_name = "SECONDS")]
     dns_ttl: Option<u32>,
-    /// How long stale DNS answers are served, such as 30m [default: 1h]
+    /// How long stale DNS answers are served, such as 30m [default: no limit]
     #[arg(long, env = "FAIRLEAD_DNS_MAX_STALE")]
     dns_max_stale: Option<String>,
     /// How failed nodes are detected: probe (check the host, to tell a dead host from a stopped agent) or lease (wait

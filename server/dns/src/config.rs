@@ -29,9 +29,13 @@ pub struct Config {
     pub ttl_seconds: u32,
     /// How queries are answered without a quorum.
     pub stale: StalePolicy,
-    /// The maximum age of the snapshot behind a stale answer.
+    /// The maximum age of the snapshot behind a stale answer. By default there is none, because the nodes' rules do not
+    /// expire either.
     pub max_stale: Duration,
 }
+
+/// Longer than any outage, and short enough for callers to add it to a time.
+const UNLIMITED_AGE: Duration = Duration::from_secs(u32::MAX as u64);
 
 impl Default for Config {
     fn default() -> Self {
@@ -40,7 +44,7 @@ impl Default for Config {
             zone: "cluster.local".to_owned(),
             ttl_seconds: 5,
             stale: StalePolicy::default(),
-            max_stale: Duration::from_secs(3600),
+            max_stale: UNLIMITED_AGE,
         }
     }
 }
