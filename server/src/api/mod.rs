@@ -29,6 +29,7 @@ pub mod objects;
 pub(crate) mod pod_network_faults;
 mod policy;
 mod pool_status;
+mod quorum_warning;
 mod revocations;
 mod role_bindings;
 pub mod status;

@@ -37,6 +37,7 @@ impl ObjectsService {
             }
             warnings.extend(input_warnings::warnings(&admitted.object, live, &object));
             warnings.extend(address_warnings::warnings(state, &object, may_read));
+            warnings.extend(crate::api::quorum_warning::warning(state, &object));
             // A client that sends back the status that it read has not asked for a change.
             let requested = load_balancer(&admitted.object);
             if requested.is_none() || requested != live.and_then(load_balancer) {
