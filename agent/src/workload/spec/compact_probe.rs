@@ -2,10 +2,11 @@
 
 use serde_json::{Value, json};
 
-/// Parses `http[s]:[PORT]/PATH`, `tcp:[PORT]`, `grpc:[PORT][/SERVICE]` or `exec:COMMAND…` into a Kubernetes probe. The
-/// port defaults to `default_port`.
+const SYNTAX: &str =
+    "http:[PORT]/PATH, https:[PORT]/PATH, tcp:[PORT], half-open:[PORT], grpc:[PORT][/SERVICE] or exec:COMMAND";
+
+/// Parses one of the forms in [`SYNTAX`] into a probe as a workload file has it. The port defaults to `default_port`.
 pub(super) fn parse(value: &str, default_port: Option<u16>) -> Result<Value, String> {
-    const SYNTAX: &str = "http:[PORT]/PATH, https:[PORT]/PATH, tcp:[PORT], grpc:[PORT][/SERVICE] or exec:COMMAND";
     let (handler, rest) = value.split_once(':').unwrap_or((value, ""));
     let port = |text: &str| match text.parse::<u16>() {
         _ if text.is_empty() => default_port
@@ -21,6 +22,7 @@ pub(super) fn parse(value: &str, default_port: Option<u16>) -> Result<Value, Str
             Ok(json!({"httpGet": {"scheme": handler.to_ascii_uppercase(), "port": port(number)?, "path": path}}))
         }
         "tcp" => Ok(json!({"tcpSocket": {"port": port(rest)?}})),
+        "half-open" => Ok(json!({"tcpSocket": {"port": port(rest)?, "halfOpen": true}})),
         "grpc" => {
             let (number, service) = rest.split_once('/').unwrap_or((rest, ""));
             Ok(json!({"grpc": {"port": port(number)?, "service": service}}))

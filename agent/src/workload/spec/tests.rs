@@ -160,6 +160,7 @@ fn parses_unit_and_label_pairs() {
         ("http:9090/", "httpGet"),
         ("http:admin", "httpGet"),
         ("tcp:", "tcpSocket"),
+        ("half-open:", "tcpSocket"),
         ("grpc:9090/health", "grpc"),
         ("exec:/bin/sh -c \"test -e '/tmp/a b'\"", "exec/command/2"),
     ] {
