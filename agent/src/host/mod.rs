@@ -249,6 +249,19 @@ pub fn record_ipvs_sysctls(namespace: Option<&Path>, state_dir: &Path) {
     }
 }
 
+/// Makes IPVS keep idle connections for as long as the other modes do, and records that for `agent cleanup`. Blocks.
+pub(crate) fn raise_ipvs_timeout(namespace: Option<&Path>, state_dir: &Path) {
+    use crate::kernel::linux::{in_namespace, ipvs_timeout};
+    let raise = || {
+        let mut record = Record::load(state_dir);
+        record.ipvs_timeout |= in_namespace(namespace, ipvs_timeout::raise).map_err(io::Error::other)??;
+        record.save(state_dir)
+    };
+    if let Err(error) = raise() {
+        tracing::warn!(%error, "cannot raise or record the timeout of IPVS for idle TCP connections");
+    }
+}
+
 /// Undoes the host settings, and removes the node-local DNS address, the accept chain, and the rules for bridges and
 /// uplinks. Blocks. Call it before the transit guard is removed.
 ///

@@ -31,6 +31,8 @@ pub struct Record {
     pub conntrack_liberal: bool,
     /// The IPVS sysctls that the agent changed, by path, with their previous values.
     pub ipvs_sysctls: BTreeMap<String, i64>,
+    /// Whether the agent raised the timeout of IPVS for idle TCP connections.
+    pub(crate) ipvs_timeout: bool,
     /// Indexes of the bridge ports on which the agent enabled hairpin mode.
     pub hairpin_ports: BTreeSet<u32>,
     /// The interfaces on which the agent set `src_valid_mark`.

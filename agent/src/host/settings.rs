@@ -289,6 +289,9 @@ pub fn undo(mut record: Record) -> io::Result<()> {
             sysctl::write(path, *value)?;
         }
     }
+    if record.ipvs_timeout {
+        crate::kernel::linux::ipvs_timeout::restore()?;
+    }
     for index in &record.hairpin_ports {
         let is_still_a_port = network.interfaces.get(index).is_some_and(|interface| interface.port.is_some());
         if is_still_a_port {

@@ -117,7 +117,9 @@ async fn start(config: Config, options: RunOptions, cancel: CancellationToken) -
             let prepare = move || {
                 // The old values are recorded first, so that `cleanup` can restore them.
                 host::record_ipvs_sysctls(namespace.as_deref(), &state_dir);
-                Ok(ipvs.prepare()?)
+                ipvs.prepare()?;
+                host::raise_ipvs_timeout(namespace.as_deref(), &state_dir);
+                Ok(())
             };
             run_blocking(prepare).await?;
             startup.serve::<IpvsPlane>(kernel).await

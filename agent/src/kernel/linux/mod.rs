@@ -26,6 +26,7 @@ pub use conntrack::{FlowTuple, lookup_reply_sources};
 pub(crate) use header_rewrites::may_rewrite_headers;
 pub(crate) use iptables::is_legacy_in_use;
 pub use iptables::{Flavor, Iptables};
+pub(crate) use ipvs::timeout as ipvs_timeout;
 pub use ipvs::{Connection, Ipvs, SysctlStatus, preflight};
 pub use namespace::in_namespace;
 pub(crate) use namespace::{EventLoop, spawn_in_namespace};

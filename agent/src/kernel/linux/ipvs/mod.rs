@@ -9,6 +9,7 @@ mod rules;
 mod servers;
 mod sets;
 mod settings;
+pub(crate) mod timeout;
 
 pub use settings::{SysctlStatus, preflight};
 

@@ -30,11 +30,11 @@ const GET_REAL: u8 = 8;
 const SERVICE: u16 = 1;
 const REAL: u16 = 2;
 /// Size of the generic netlink header.
-const GENL_HEADER_BYTES: usize = 4;
+pub(super) const GENL_HEADER_BYTES: usize = 4;
 const MASQUERADE: u32 = 0;
 const FORWARDING_METHOD_MASK: u32 = 7;
 
-fn genl_header(command: u8) -> Vec<u8> {
+pub(super) fn genl_header(command: u8) -> Vec<u8> {
     vec![command, 1, 0, 0]
 }
 
