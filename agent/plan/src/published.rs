@@ -49,6 +49,13 @@ impl PublishedPorts {
             |address| self.index.get(&(Family::from_ip(endpoint.ip()), protocol, address, endpoint.port())).copied();
         get(Some(endpoint.ip())).or_else(|| get(None)).filter(|_| host.contains(&endpoint.ip()))
     }
+
+    /// The inverse of [`Self::container`].
+    pub(crate) fn host_port(&self, protocol: Protocol, container: SocketAddr, host: &[IpAddr]) -> Option<SocketAddr> {
+        let ports = self.index.iter().filter(|(_, to)| **to == container).map(|((.., port), _)| *port);
+        let mut candidates = ports.flat_map(|port| host.iter().map(move |ip| SocketAddr::new(*ip, port)));
+        candidates.find(|endpoint| self.container(protocol, *endpoint, host) == Some(container))
+    }
 }
 
 impl FromIterator<PublishedPort> for PublishedPorts {

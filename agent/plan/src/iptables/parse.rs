@@ -41,6 +41,7 @@ pub fn parse_rule(text: &str) -> Option<Rule> {
     let mut rule = Rule::default();
     let mut negated = false;
     let mut port_range = None;
+    let mut masked_source = None;
     while let Some(token) = tokens.next() {
         if token == "!" {
             negated = true;
@@ -58,6 +59,11 @@ pub fn parse_rule(text: &str) -> Option<Rule> {
                 }
                 name => check_module(name)?,
             },
+            "-s" => match tokens.next().map(|text| (text, parse_net(text)))? {
+                (_, Some(net)) => rule.source = Some(NetMatch { negated, net }),
+                (_, None) if negated => return None,
+                (text, None) => masked_source = Some(text),
+            },
             "--dport" => match tokens.next()? {
                 range if range.contains(':') => port_range = Some(parse_port_range(range)?),
                 port => rule.destination_port = Some(port.parse().ok()?),
@@ -68,7 +74,8 @@ pub fn parse_rule(text: &str) -> Option<Rule> {
     }
     let lacks_list_name = matches!(&rule.recent, Some(Recent::Set(name) | Recent::Check(name, _)) if name.is_empty());
     let has_stated_range = port_range == rule.port_range();
-    (!negated && !lacks_list_name && has_stated_range).then_some(rule)
+    let has_stated_source = masked_source == rule.masked_source().as_deref();
+    (!negated && !lacks_list_name && has_stated_range && has_stated_source).then_some(rule)
 }
 
 fn parse_match<'a>(
@@ -78,7 +85,6 @@ fn parse_match<'a>(
     tokens: &mut impl Iterator<Item = &'a str>,
 ) -> Option<()> {
     match token {
-        "-s" => rule.source = Some(NetMatch { negated, net: parse_net(tokens.next()?)? }),
         "-d" => rule.destination = Some(NetMatch { negated, net: parse_net(tokens.next()?)? }),
         "-i" => rule.in_interface = Some(tokens.next()?.into()),
         "-o" => rule.same_interface = (rule.in_interface.as_deref()? == tokens.next()?).then_some(true)?,

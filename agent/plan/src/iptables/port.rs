@@ -5,7 +5,8 @@
 use crate::iptables::rule::{MASQUERADE_MARK, NetMatch, Recent, Rule, Target, scaled_probability};
 use crate::iptables::{FamilyRules, SharedChain};
 use crate::service::{Backend, PortPlan, Protocol};
-use crate::{Family, NodeFacts};
+use crate::{Family, NodeFacts, first_choice};
+use fairlead_proto::view::EndpointList;
 use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
 
@@ -14,6 +15,7 @@ pub(super) struct PortCompiler<'a> {
     pub(super) plan: &'a PortPlan,
     pub(super) facts: &'a NodeFacts,
     pub(super) family: Family,
+    pub(super) endpoints: &'a EndpointList,
 }
 
 impl PortCompiler<'_> {
@@ -170,6 +172,15 @@ impl PortCompiler<'_> {
                 let recent = Some(Recent::Check(self.endpoint_chain(endpoint.address), seconds));
                 Rule { recent, ..rule(endpoint.address) }
             }));
+        }
+        if let Some(buckets) = first_choice::buckets(self.plan, endpoints, self.endpoints, self.facts)
+            && let Some(last) = endpoints.last()
+        {
+            for (bucket, endpoint) in (0..=u8::MAX).zip(buckets).filter(|(_, endpoint)| *endpoint != last.address) {
+                rules.push(Rule::for_last_source_byte(self.family, bucket).jump(&self.endpoint_chain(endpoint)));
+            }
+            rules.push(rule(last.address));
+            return rules;
         }
         let mut remaining_weight: u64 = endpoints.iter().map(|endpoint| u64::from(endpoint.weight)).sum();
         for endpoint in endpoints {

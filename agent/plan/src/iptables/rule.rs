@@ -4,11 +4,12 @@
 //!
 //! Invariant: a rendered rule is a single line. Free text enters it only through [`sanitize_comment`].
 
+use crate::Family;
 use crate::host::{ADMITTED_FLOW_MARK, OWN_FLOW_MARK};
 use crate::service::Protocol;
 use ipnet::IpNet;
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 
 #[cfg(not(without_compat))]
@@ -21,6 +22,8 @@ pub const MASQUERADE_MARK: u32 = 0x4000;
 const MAX_COMMENT_BYTES: usize = 255;
 /// Starts the comment of a rule for a range of ports. Other comments start with fixed words or a Service's name.
 const PORT_RANGE_LABEL: &str = "NodePorts in ";
+/// The same for a rule for the last byte of the source address.
+const SOURCE_BYTE_LABEL: &str = "new clients ending in ";
 
 /// A match on the source or destination address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -187,6 +190,30 @@ impl Rule {
         parse_port_range(self.comment.as_deref()?.strip_prefix(PORT_RANGE_LABEL)?)
     }
 
+    /// Creates a rule that matches the last byte of the source address. That is kept in the comment too.
+    pub(super) fn for_last_source_byte(family: Family, byte: u8) -> Self {
+        Self::commented(&format!("{SOURCE_BYTE_LABEL}{}", address_of_byte(family, byte)))
+    }
+
+    /// Returns the source match of a rule from [`Self::for_last_source_byte`], as `ADDRESS/MASK`.
+    pub(super) fn masked_source(&self) -> Option<String> {
+        let value = self.last_source_byte()?;
+        Some(format!("{value}/{}", address_of_byte(Family::from_ip(value), u8::MAX)))
+    }
+
+    /// Returns whether `source` passes that match, or the rule has none.
+    pub(super) fn admits_last_byte_of(&self, source: IpAddr) -> bool {
+        let byte = match source {
+            IpAddr::V4(address) => address.octets()[3],
+            IpAddr::V6(address) => address.octets()[15],
+        };
+        self.last_source_byte().is_none_or(|value| value == address_of_byte(Family::from_ip(source), byte))
+    }
+
+    fn last_source_byte(&self) -> Option<IpAddr> {
+        self.comment.as_deref()?.strip_prefix(SOURCE_BYTE_LABEL)?.parse().ok()
+    }
+
     /// Sets the rule's target.
     #[must_use]
     pub fn with_target(mut self, target: Target) -> Self {
@@ -214,6 +241,7 @@ impl fmt::Display for Rule {
     /// Formats the text that follows `-A CHAIN `.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut parts: Vec<String> = Vec::with_capacity(12);
+        parts.extend(self.masked_source().map(|source| format!("-s {source}")));
         for (flag, net) in [("-s", &self.source), ("-d", &self.destination)] {
             if let Some(NetMatch { negated, net }) = net {
                 parts.push(format!("{}{flag} {}", if *negated { "! " } else { "" }, net));
@@ -258,6 +286,14 @@ impl fmt::Display for Rule {
         }
         parts.extend(render_target(self));
         f.write_str(&parts.join(" "))
+    }
+}
+
+/// Returns the address that is zero except for its last byte.
+fn address_of_byte(family: Family, byte: u8) -> IpAddr {
+    match family {
+        Family::V4 => Ipv4Addr::from_bits(byte.into()).into(),
+        Family::V6 => Ipv6Addr::from_bits(byte.into()).into(),
     }
 }
 

@@ -139,7 +139,7 @@ pub fn compile(view: &ServiceView, facts: &NodeFacts, zone: &str) -> ServiceRule
     let for_family = |family| {
         let mut rules = FamilyRules::default();
         for plan in plan_ports(view, facts, zone, family) {
-            PortCompiler { plan: &plan, facts, family }.compile(&mut rules);
+            PortCompiler { plan: &plan, facts, family, endpoints: &view.endpoints }.compile(&mut rules);
             rules.ports.push(plan);
         }
         rules

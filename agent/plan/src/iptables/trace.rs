@@ -301,6 +301,7 @@ impl Tracer<'_> {
             && rule.protocol.is_none_or(|protocol| protocol == self.packet.protocol)
             && port
             && port_range
+            && rule.admits_last_byte_of(self.packet.source)
             && mark
             && remembered
             && rule

@@ -4,6 +4,7 @@
 //! Invariant: [`reassign_slots`] leaves endpoints in their slots where possible and rewrites as few slots as it can, so
 //! replacing an endpoint costs one slot regardless of the pool's size.
 
+use crate::hash::fnv;
 use crate::service::Backend;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -110,14 +111,6 @@ impl SlotPermutation {
         self.offset = (slot + self.skip) % size;
         usize::try_from(slot).unwrap_or_default()
     }
-}
-
-/// Computes FNV-1a with a final mixing step. It is cheap and gives the same result on every machine.
-fn fnv(seed: u64, bytes: &[u8]) -> u64 {
-    let start = 0xcbf2_9ce4_8422_2325_u64 ^ seed.wrapping_mul(0x9e37_79b9_7f4a_7c15);
-    let hash = bytes.iter().fold(start, |hash, byte| (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3));
-    let mixed = (hash ^ (hash >> 33)).wrapping_mul(0xff51_afd7_ed55_8ccd);
-    mixed ^ (mixed >> 33)
 }
 
 /// Arranges the `desired` endpoints in slots so that as few as possible differ from `old`.

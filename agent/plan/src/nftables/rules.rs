@@ -7,7 +7,7 @@ pub use crate::nftables::packed_rules::PackedRules;
 use crate::nftables::pool::{Pool, maglev_table, reassign_slots, weighted_slots};
 use crate::nftables::set::{Bytes, CLASS_SHIFT, POOL_MASK, Set};
 use crate::service::{Backend, PortPlan, plan_ports};
-use crate::{Family, NodeFacts};
+use crate::{Family, NodeFacts, first_choice};
 use fairlead_proto::model::annotations::Scheduler;
 use fairlead_proto::view::ServiceView;
 use ipnet::IpNet;
@@ -104,7 +104,7 @@ impl Rules {
         let mut for_family = |family| {
             let plans = plan_ports(view, facts, zone, family);
             let before = old.map_or(&[][..], |old| old.family(family));
-            plans.into_iter().map(|plan| Port::with_pools(plan, before, pool_ids)).collect()
+            plans.into_iter().map(|plan| Port::with_pools(plan, view, facts, before, pool_ids)).collect()
         };
         Self { v4: for_family(Family::V4), v6: for_family(Family::V6) }
     }
@@ -176,7 +176,13 @@ impl Rules {
 }
 
 impl Port {
-    fn with_pools(plan: PortPlan, before: &[Self], pool_ids: &mut PoolIdAllocator) -> Self {
+    fn with_pools(
+        plan: PortPlan,
+        view: &ServiceView,
+        facts: &NodeFacts,
+        before: &[Self],
+        pool_ids: &mut PoolIdAllocator,
+    ) -> Self {
         let old = before.iter().find(|port| keeps_pools(&port.plan, &plan));
         let mut pool = |old: Option<&Pool>, endpoints: &[Backend]| {
             if endpoints.is_empty() {
@@ -185,7 +191,8 @@ impl Port {
             let id = old.map(|pool| pool.id).or_else(|| pool_ids.allocate())?;
             let before = old.map_or(&[][..], |pool| &pool.slots);
             let slots = if is_maglev(&plan) {
-                maglev_table(endpoints)
+                first_choice::buckets(&plan, endpoints, &view.endpoints, facts)
+                    .unwrap_or_else(|| maglev_table(endpoints))
             } else {
                 reassign_slots(before, &weighted_slots(endpoints))
             };
@@ -314,11 +321,11 @@ pub(super) fn keeps_pools(old: &PortPlan, new: &PortPlan) -> bool {
     (&old.name, old.protocol, old.affinity_seconds) == (&new.name, new.protocol, new.affinity_seconds)
 }
 
-/// Returns `true` if the port uses Maglev hashing. The table then dictates the slot positions, so they must not be
-/// rearranged.
+/// Returns `true` if the port hashes the client's address, for Maglev or for session affinity across nodes. A table then
+/// dictates the slot positions, so they must not be rearranged.
 #[must_use]
 pub fn is_maglev(plan: &PortPlan) -> bool {
-    plan.scheduler == Some(Scheduler::Maglev)
+    plan.scheduler == Some(Scheduler::Maglev) || first_choice::is_needed(plan)
 }
 
 /// The sets and maps for one kind of frontend: an address and port, or a NodePort.
