@@ -14,16 +14,21 @@ use std::time::Duration;
 /// as long.
 pub(crate) const OVERLOAD_FACTOR: u32 = 4;
 
-/// How the announcer probes holders and witnesses on its segment.
-pub(crate) mod neighbors {
+/// How a node pings other hosts, and when they count as silent or dead.
+pub(crate) mod hosts {
     use super::Duration;
 
-    /// Interval between probes to the holder of an address for which this node is the first successor. It is also how
-    /// long a reply may take before it is overdue, and the beat on which the agent's other loops wake.
+    /// The shortest interval between probes to a host that responds. It is also how long a reply may take before it is
+    /// overdue, and the beat on which the agent's other loops wake.
     pub const WATCH_INTERVAL: Duration = Duration::from_millis(100);
-    /// Interval between probes to a holder whose reply is overdue, so that packet loss has to hit several in a row.
+    /// Interval between probes to a host whose reply is overdue, so that packet loss has to hit several in a row.
     pub const OVERDUE_INTERVAL: Duration = Duration::from_millis(50);
-    /// Interval between probes that no takeover waits for: to a witness, and to a neighbor that has long been silent.
+    /// A nearby host is *silent* once it has left its probes unanswered for this long. New traffic then avoids it.
+    pub const SILENT_AFTER: Duration = Duration::from_millis(240);
+    /// It is *dead* after this long, which permits what cannot be undone. That outlasts the pause of a virtual machine
+    /// for a snapshot or a migration.
+    pub const DEAD_AFTER: Duration = Duration::from_secs(5);
+    /// Interval between probes that no failover waits for: to a witness, and to a host that has long been silent.
     pub const SLOW_INTERVAL: Duration = Duration::from_millis(500);
     /// A silent neighbor is probed at a higher rate for this long, within which every successor has had its turn.
     pub const URGENT_PERIOD: Duration = Duration::from_secs(2);
@@ -40,10 +45,8 @@ pub(crate) mod neighbors {
 pub(crate) mod takeover {
     use super::Duration;
 
-    /// The first successor starts to take over after this much silence of the holder's host. With the probe that
-    /// follows, a round trip may suddenly grow by 290 ms.
-    pub const HOST_SILENCE: Duration = Duration::from_millis(240);
-    /// Each further successor waits this much longer, in which the one before it probes and announces.
+    /// The first successor starts to take over when the holder's host is silent. Each further one waits this much longer,
+    /// in which the one before it probes and announces.
     pub const STAGGER: Duration = Duration::from_millis(250);
     /// The same for evidence that is gathered less often, so that the successors do not get it at the same time.
     pub const SLOW_STAGGER: Duration = STAGGER.saturating_mul(2);
@@ -92,17 +95,10 @@ pub(crate) mod ownership {
     pub const REPEAT_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 }
 
-/// When an agent suspects another host, and how it repeats that to the servers.
+/// How an agent tells the servers of a silent host.
 pub(crate) mod host_monitor {
     use super::Duration;
 
-    /// Interval between probes to a watched host. Replies are read once per tick, so it is also the shortest round-trip
-    /// time that is reported.
-    pub const INTERVAL: Duration = Duration::from_millis(100);
-    /// Interval between probes while a reply is overdue, so that packet loss has to hit four in a row.
-    pub const OVERDUE_INTERVAL: Duration = Duration::from_millis(50);
-    /// How long a reply may be overdue, beyond the round-trip time, before the host counts as silent.
-    pub const PATIENCE: Duration = Duration::from_millis(150);
     /// How long a suspicion is repeated, because it is lost while the servers have no leader.
     pub const REPORT_PERIOD: Duration = Duration::from_secs(15);
     /// The duration of a leader election with the default timeout. The silent host may have run the leader.
@@ -205,6 +201,8 @@ pub(crate) mod leader {
     pub const MIN_WINDOW: Duration = Duration::from_millis(400);
     /// The window of a check of endpoints. It is longer, because a backend may be slow to accept.
     pub const ENDPOINTS_WINDOW: Duration = Duration::from_secs(1);
+    /// The window of the check that finds a host dead. It outlasts the queues of a link that is merely congested.
+    pub const DEATH_WINDOW: Duration = Duration::from_secs(2);
     /// Time that a check allows, besides its window, for queries to travel and for observers to reconnect.
     pub const DEADLINE_MARGIN: Duration = Duration::from_millis(600);
     /// An owner of addresses, which sends a heartbeat every second, loses them after this much silence.
@@ -229,14 +227,14 @@ const fn ms(duration: Duration) -> u128 {
 // Takeovers.
 const _: () = {
     // One lost probe moves no address: the regular probe and two repeated ones must all go unanswered.
-    assert!(ms(takeover::HOST_SILENCE) > ms(neighbors::WATCH_INTERVAL) + 2 * ms(neighbors::OVERDUE_INTERVAL));
+    assert!(ms(hosts::SILENT_AFTER) > ms(hosts::WATCH_INTERVAL) + 2 * ms(hosts::OVERDUE_INTERVAL));
     // A successor has finished probing before the next one starts, so normally only one takes over. A silent host
     // gets one probe, and a holder that does not answer gets four.
-    assert!(ms(takeover::STAGGER) > ms(neighbors::WATCH_INTERVAL) + ms(ownership::SINGLE_PROBE_WAIT));
+    assert!(ms(takeover::STAGGER) > ms(hosts::WATCH_INTERVAL) + ms(ownership::SINGLE_PROBE_WAIT));
     assert!(ms(takeover::SLOW_STAGGER) > 4 * ms(ownership::REPEATED_PROBE_WAIT));
     // A silent host is probed at the higher rate until the last successor has had its turn. That is an unfit third
     // successor, which waits for seven others.
-    assert!(ms(neighbors::URGENT_PERIOD) > ms(takeover::HOST_SILENCE) + 7 * ms(takeover::STAGGER));
+    assert!(ms(hosts::URGENT_PERIOD) > ms(hosts::SILENT_AFTER) + 7 * ms(takeover::STAGGER));
     // The leader moves the address of a silent agent before a successor does.
     let leaders_check = ms(leader::TICK_INTERVAL) + ms(leader::MIN_WINDOW) + ms(leader::DEADLINE_MARGIN);
     assert!(ms(takeover::AGENT_SILENCE) > ms(leader::OWNER_SILENCE) + leaders_check);
@@ -244,15 +242,15 @@ const _: () = {
     assert!(ms(takeover::SERVER_PATIENCE) > ms(agent_stream::CONFIRM_TIMEOUT));
     assert!(ms(ownership::DOUBT_PERIOD) > ms(agent_stream::CONFIRM_TIMEOUT));
     // The announcer tells the three rates of probing apart by their intervals.
-    assert!(ms(neighbors::WATCH_INTERVAL) > ms(neighbors::OVERDUE_INTERVAL));
-    assert!(ms(neighbors::SLOW_INTERVAL) > ms(neighbors::WATCH_INTERVAL));
+    assert!(ms(hosts::WATCH_INTERVAL) > ms(hosts::OVERDUE_INTERVAL));
+    assert!(ms(hosts::SLOW_INTERVAL) > ms(hosts::WATCH_INTERVAL));
     // One lost probe does not make a node unfit, and that decision falls while it probes at the higher rate.
-    assert!(ms(neighbors::URGENT_PERIOD) > ms(neighbors::LOST_AFTER));
-    assert!(ms(neighbors::LOST_AFTER) > 2 * ms(neighbors::SLOW_INTERVAL));
+    assert!(ms(hosts::URGENT_PERIOD) > ms(hosts::LOST_AFTER));
+    assert!(ms(hosts::LOST_AFTER) > 2 * ms(hosts::SLOW_INTERVAL));
     // The holder probes a gateway that has returned before a successor draws conclusions from it.
-    assert!(ms(neighbors::GATEWAY_SETTLING) > 2 * ms(neighbors::SLOW_INTERVAL));
+    assert!(ms(hosts::GATEWAY_SETTLING) > 2 * ms(hosts::SLOW_INTERVAL));
     // An announcer that is merely idle never takes itself for stalled.
-    assert!(ms(neighbors::STALL) >= 3 * ms(neighbors::SLOW_INTERVAL));
+    assert!(ms(hosts::STALL) >= 3 * ms(hosts::SLOW_INTERVAL));
 };
 
 // Ownership.
@@ -268,8 +266,8 @@ const _: () = {
 
 // Suspicions and the leader's checks.
 const _: () = {
-    // A host is suspected only after several probes in a row are lost.
-    assert!(ms(host_monitor::PATIENCE) >= 3 * ms(host_monitor::OVERDUE_INTERVAL));
+    // The check that finds a host dead follows the one that finds it unreachable.
+    assert!(ms(hosts::DEAD_AFTER) > ms(leader::MIN_WINDOW) + ms(leader::DEADLINE_MARGIN) + ms(leader::DEATH_WINDOW));
     // Repeated suspicions stay within the server's rate limit.
     assert!(ms(host_monitor::REPORT_SPACING) > ms(server_stream::SUSPICION_INTERVAL));
     // A suspicion outlasts an election, and the leader does not forget one that is still being repeated.
@@ -281,7 +279,7 @@ const _: () = {
     assert!(ms(leader::FINDING_LIFETIME) > ms(leader::MIN_WINDOW) + ms(leader::DEADLINE_MARGIN));
     assert!(ms(leader::FINDING_LIFETIME) > ms(leader::BATCH_DELAY) + ms(leader::PAUSE_THRESHOLD));
     // The rest of a rack is suspected one timeout after its first host, and an agent's tick may be an interval late.
-    assert!(ms(leader::BATCH_DELAY) > 2 * ms(host_monitor::INTERVAL) + ms(host_monitor::PATIENCE));
+    assert!(ms(leader::BATCH_DELAY) > ms(hosts::WATCH_INTERVAL) + ms(hosts::SILENT_AFTER));
     // An owner that only has to reconnect once keeps its addresses.
     let reconnection = ms(agent_stream::MAX_BACKOFF) + ms(agent_stream::CONNECT_TIMEOUT);
     assert!(ms(leader::OWNER_SILENCE) > ms(agent_stream::OWNER_HEARTBEAT_INTERVAL) + reconnection);

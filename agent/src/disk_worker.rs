@@ -41,8 +41,14 @@ impl DiskWorker {
             return Some(work());
         }
         let (sender, result) = mpsc::channel();
+        let deadline = self.start(move || drop(sender.send(work())));
+        result.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()
+    }
+
+    /// Like [`Self::run`], but does not wait. Returns the time from which the worker is overdue.
+    pub(crate) fn start(&self, work: impl FnOnce() + Send + 'static) -> Instant {
         let mut state = self.0.state.locked();
-        state.next = Some(Box::new(move || drop(sender.send(work()))));
+        state.next = Some(Box::new(work));
         let is_idle = state.busy_since.is_none();
         let deadline = *state.busy_since.get_or_insert_with(Instant::now) + self.0.wait;
         drop(state);
@@ -50,7 +56,7 @@ impl DiskWorker {
         if is_idle && std::thread::Builder::new().name("disk".into()).spawn(move || shared.drain()).is_err() {
             self.0.drain();
         }
-        result.recv_timeout(deadline.saturating_duration_since(Instant::now())).ok()
+        deadline
     }
 
     /// Like [`Self::run`], without blocking the runtime.

@@ -2,11 +2,12 @@
 //!
 //! Responses match kube-proxy's: 200 if there is a local ready endpoint, otherwise 503. The status is also 503 before
 //! the first rules are installed, while the kernel rejects them, and while outlier detection finds the local endpoints
-//! failing. The endpoint count, which depends only on the view, is in the body and in
-//! `X-Load-Balancing-Endpoint-Weight`.
+//! failing. The endpoint count is in the body and in `X-Load-Balancing-Endpoint-Weight`. Backup endpoints count while the
+//! hosts of all ready ones are silent.
 //!
 //! Invariant: a port is open only while a Service in the view requests it.
 
+use crate::host_monitor::Verdicts;
 use crate::kernel::KernelError;
 use crate::kernel::linux::in_namespace;
 use crate::reconcile::status::Progress;
@@ -66,6 +67,10 @@ struct Request {
     endpoints: EndpointList,
     /// The number of ready endpoints on this node, by address.
     local_ready: PersistentMap<String, u32>,
+    /// The same for backup endpoints.
+    local_backups: PersistentMap<String, u32>,
+    /// The number of ready endpoints by node.
+    ready_nodes: PersistentMap<String, u32>,
 }
 
 impl Request {
@@ -73,18 +78,31 @@ impl Request {
     fn updated(mut self, service: &ServiceView, node: &str) -> Option<Self> {
         let port = u16::try_from(service.item().health_check_node_port).ok().filter(|port| *port != 0)?;
         for change in service.endpoints.changes_since(&self.endpoints) {
-            for (endpoint, sign) in change.signed().filter(|(endpoint, _)| endpoint.ready && endpoint.node_name == node)
-            {
-                self.local_ready.add_to_count(endpoint.address.clone(), sign);
+            for (endpoint, sign) in change.signed() {
+                let is_local = endpoint.node_name == node;
+                if endpoint.ready {
+                    self.ready_nodes.add_to_count(endpoint.node_name.clone(), sign);
+                }
+                if is_local && endpoint.ready {
+                    self.local_ready.add_to_count(endpoint.address.clone(), sign);
+                } else if is_local && endpoint.backup_priority().is_some() && !endpoint.terminating {
+                    self.local_backups.add_to_count(endpoint.address.clone(), sign);
+                }
             }
         }
-        Some(Self { port, endpoints: service.endpoints.clone(), local_ready: self.local_ready })
+        Some(Self { port, endpoints: service.endpoints.clone(), ..self })
+    }
+
+    fn local_endpoints(&self, verdicts: &Verdicts) -> usize {
+        let needs_backups = self.ready_nodes.keys().all(|node| verdicts.silent.contains(node));
+        if needs_backups { self.local_backups.len() } else { self.local_ready.len() }
     }
 }
 
 /// The task that keeps the health check listeners in sync with the view.
 pub struct HealthChecks {
     view: Subscription,
+    verdicts: watch::Receiver<Verdicts>,
     node: String,
     progress: watch::Receiver<Progress>,
     failing_locally: FailingServices,
@@ -92,8 +110,8 @@ pub struct HealthChecks {
     requested: BTreeMap<NamespacedName, Request>,
     /// The same Services, by port.
     by_port: BTreeSet<(u16, NamespacedName)>,
-    /// The ports that could not be opened.
-    failed: BTreeSet<u16>,
+    /// The ports that could not be opened, or have to be evaluated again for another reason.
+    outdated: BTreeSet<u16>,
     open: BTreeMap<u16, OpenPort>,
 }
 
@@ -114,13 +132,14 @@ impl HealthChecks {
     ) -> Self {
         Self {
             view: shared.follow(Interest::Services),
+            verdicts: shared.hosts().verdicts(),
             node,
             progress,
             failing_locally: watch::Sender::default().subscribe(),
             namespace,
             requested: BTreeMap::new(),
             by_port: BTreeSet::new(),
-            failed: BTreeSet::new(),
+            outdated: BTreeSet::new(),
             open: BTreeMap::new(),
         }
     }
@@ -138,6 +157,7 @@ impl HealthChecks {
             tokio::select! {
                 () = cancel.cancelled() => return,
                 () = self.view.changed() => {}
+                Ok(()) = self.verdicts.changed() => self.outdated.extend(self.open.keys()),
                 () = tokio::time::sleep(RETRY_INTERVAL), if !all_open => {}
             }
         }
@@ -145,7 +165,7 @@ impl HealthChecks {
 
     /// Opens, closes and updates ports to match the view. Returns `false` if a port could not be opened.
     fn sync_ports(&mut self) -> bool {
-        for port in self.read_view().into_iter().chain(std::mem::take(&mut self.failed)).collect::<BTreeSet<u16>>() {
+        for port in self.read_view().into_iter().chain(std::mem::take(&mut self.outdated)).collect::<BTreeSet<u16>>() {
             let Some(health) = self.health_of(port) else {
                 self.open.remove(&port);
                 continue;
@@ -157,12 +177,12 @@ impl HealthChecks {
             match self.listen(port) {
                 Ok(listener) => drop(self.open.insert(port, self.serve(listener, health))),
                 Err(error) => {
-                    self.failed.insert(port);
+                    self.outdated.insert(port);
                     tracing::error!(port, service = %health.service, %error, "failed to listen on the health check NodePort; will retry");
                 }
             }
         }
-        self.failed.is_empty()
+        self.outdated.is_empty()
     }
 
     /// Records the requests of the changed Services, and returns the ports that they had or have.
@@ -198,7 +218,7 @@ impl HealthChecks {
             self.by_port.range((port, NamespacedName::new("", ""))..).next().filter(|(at, _)| *at == port)?;
         Some(ServiceHealth {
             service: service.clone(),
-            local_endpoints: self.requested.get(service)?.local_ready.len(),
+            local_endpoints: self.requested.get(service)?.local_endpoints(&self.verdicts.borrow()),
         })
     }
 

@@ -8,7 +8,7 @@
 //! during a scan is therefore kept.
 
 use crate::kernel::linux::{reset_connections, spawn_in_namespace};
-use crate::plan::closing::{ClosedEndpoints, closed_endpoints};
+use crate::plan::closing::{ClosedEndpoints, closed_endpoints_with};
 use crate::plan::flows::{Flow, FlowSelector, Frontend, ReplySource};
 use crate::plan::{Family, NodeFacts};
 use fairlead_proto::lock::MutexExt as _;
@@ -53,13 +53,15 @@ struct State {
 struct Target {
     service: ServiceView,
     facts: Arc<NodeFacts>,
+    /// The nodes whose hosts are dead.
+    dead: BTreeSet<String>,
     /// Computed by the scan, because it costs O(n log n).
     closed: OnceLock<ClosedEndpoints>,
 }
 
 impl Target {
     fn closed(&self) -> &ClosedEndpoints {
-        self.closed.get_or_init(|| closed_endpoints(&self.service, &self.facts))
+        self.closed.get_or_init(|| closed_endpoints_with(&self.service, &self.facts, |node| self.dead.contains(node)))
     }
 }
 
@@ -89,6 +91,7 @@ impl Resets {
         view: &'a NodeView,
         changed: Option<impl Iterator<Item = &'a NamespacedName>>,
         facts: &NodeFacts,
+        dead: &BTreeSet<String>,
         annotated: impl Fn(&NamespacedName) -> Option<ServiceView>,
     ) {
         let mut state = self.state.locked();
@@ -101,7 +104,8 @@ impl Resets {
         for name in changed.into_iter().flatten().chain(all.into_iter().flatten()) {
             if let Some(service) = annotated(name) {
                 let facts = shared_facts.get_or_insert_with(|| Arc::new(facts.clone())).clone();
-                state.services.insert(name.clone(), Arc::new(Target { service, facts, closed: OnceLock::new() }));
+                let target = Target { service, facts, dead: dead.clone(), closed: OnceLock::new() };
+                state.services.insert(name.clone(), Arc::new(target));
                 state.planned.insert(name.clone());
             } else {
                 state.services.remove(name);

@@ -5,10 +5,12 @@
 //! apply, and the agent then requests a full view. A fold costs O(delta), including the digest update.
 
 mod endpoint_list;
+mod marks;
 mod persistent_map;
 mod policy;
 
 pub use endpoint_list::{EndpointChange, EndpointId, EndpointList};
+pub use marks::{UNREACHABLE_HOSTNAME, is_unreachable};
 pub use persistent_map::{Difference, PersistentMap, PersistentSet};
 pub use policy::PolicyView;
 
@@ -20,24 +22,6 @@ use std::collections::BTreeMap;
 #[cfg(not(without_compat))]
 #[doc(hidden)]
 pub use crate::compat::view::*;
-
-/// Stands for `Endpoint.unreachable` in a view, as the endpoint's `hostname`, which nodes do not otherwise get.
-/// Released agents would drop the field itself, and compute another digest.
-pub const UNREACHABLE_HOSTNAME: &str = "/unreachable";
-
-/// Returns whether an endpoint, from a view or from the API, is not ready only because its host does not respond.
-#[must_use]
-pub fn is_unreachable(endpoint: &Endpoint) -> bool {
-    endpoint.unreachable || endpoint.hostname == UNREACHABLE_HOSTNAME
-}
-
-impl Endpoint {
-    /// Returns whether it would be ready if it were not on standby. A node's view does not tell.
-    #[must_use]
-    pub fn is_backup(&self) -> bool {
-        self.standby && !self.terminating && !self.unreachable
-    }
-}
 
 /// The namespace and name of a Service or Pod.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

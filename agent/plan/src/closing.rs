@@ -4,14 +4,17 @@
 //! A reset needs the connection's conntrack entry, which the data planes delete as soon as its endpoint is gone. An
 //! endpoint that leaves such a Service therefore stays in the plan for `LINGER_MS`, as one that is not ready.
 //!
-//! Invariant: a connection to an endpoint that is ready, or that gets new connections, is never selected.
+//! Invariant: a connection to an endpoint that is ready, or whose host may return, is never selected.
 
 use crate::flows::{Frontend, bindings};
 use crate::service::{Protocol, plan_frontends, plan_ports, target_address};
 use crate::{Family, NodeFacts};
 use fairlead_proto::model::annotations::CLOSE_ON_UNREADY;
+use fairlead_proto::model::assignment;
 use fairlead_proto::v1::Endpoint;
-use fairlead_proto::view::{EndpointId, EndpointList, NamespacedName, ServiceView, endpoint_id, is_unreachable};
+use fairlead_proto::view::{
+    EndpointId, EndpointList, NamespacedName, PersistentMap, ServiceView, endpoint_id, is_unreachable,
+};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -30,10 +33,12 @@ pub struct ClosingServices {
     expiries: BTreeSet<(u64, NamespacedName)>,
 }
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 struct Closing {
     /// The endpoints that were last observed.
     endpoints: EndpointList,
+    /// The number of them that are unreachable, by node.
+    unreachable: PersistentMap<String, u32>,
     /// Each with its expiry time.
     departed: BTreeMap<EndpointId, (u64, Endpoint)>,
 }
@@ -45,10 +50,12 @@ impl ClosingServices {
             self.services.remove(name);
             return;
         };
-        let first = || Closing { endpoints: service.endpoints.clone(), departed: BTreeMap::new() };
-        let closing = self.services.entry(name.clone()).or_insert_with(first);
+        let closing = self.services.entry(name.clone()).or_default();
         let previous = std::mem::replace(&mut closing.endpoints, service.endpoints.clone());
         for change in service.endpoints.changes_since(&previous) {
+            for (endpoint, sign) in change.signed().filter(|(endpoint, _)| is_unreachable(endpoint)) {
+                closing.unreachable.add_to_count(endpoint.node_name.clone(), sign);
+            }
             let remains = |old: &Endpoint| change.new.as_ref().is_some_and(|new| !new.lost && new.ports == old.ports);
             let Some(old) = change.old.as_ref().filter(|old| !old.lost && !remains(old)) else { continue };
             // The Service may still have an endpoint of this name. No pod's name starts with a slash.
@@ -84,6 +91,12 @@ impl ClosingServices {
         self.expiries.first().map(|(expires_at_ms, _)| *expires_at_ms)
     }
 
+    /// Returns the unreachable nodes whose death would reset connections.
+    #[must_use]
+    pub fn unreachable_nodes(&self) -> BTreeSet<String> {
+        self.services.values().flat_map(|closing| closing.unreachable.keys()).cloned().collect()
+    }
+
     /// Returns whether the Service had the annotation when it was last observed.
     #[must_use]
     pub fn contains(&self, name: &NamespacedName) -> bool {
@@ -105,14 +118,32 @@ fn is_annotated(service: &ServiceView) -> bool {
 }
 
 /// Returns the TCP endpoints of `service` that are not ready and get no new connections, at each of their frontends.
+/// Every unreachable host counts as dead.
 #[must_use]
 pub fn closed_endpoints(service: &ServiceView, facts: &NodeFacts) -> ClosedEndpoints {
+    closed_endpoints_with(service, facts, |_| true)
+}
+
+/// Like [`closed_endpoints`], but spares an unreachable endpoint unless `is_dead` holds for the name of its node.
+#[must_use]
+pub fn closed_endpoints_with(
+    service: &ServiceView,
+    facts: &NodeFacts,
+    is_dead: impl Fn(&str) -> bool,
+) -> ClosedEndpoints {
     let item = service.item();
-    let mut spared: Vec<Endpoint> = service.endpoints.values().filter(|endpoint| endpoint.ready).collect();
-    if spared.is_empty() {
-        // Their clients have nowhere else to go, and the host may merely have paused.
-        spared.extend(service.endpoints.values().filter(is_unreachable));
-    }
+    let endpoints: Vec<Endpoint> = service.endpoints.values().collect();
+    let is_backup = |endpoint: &Endpoint| endpoint.backup_priority().is_some() && !is_unreachable(endpoint);
+    // Clients that have nowhere else to go may as well wait for a dead host.
+    let has_replacement = endpoints.iter().any(|endpoint| endpoint.ready || is_backup(endpoint));
+    let is_awaited =
+        |endpoint: &Endpoint| is_unreachable(endpoint) && !(has_replacement && is_dead(&endpoint.node_name));
+    let spared: Vec<&Endpoint> = endpoints.iter().filter(|endpoint| endpoint.ready || is_awaited(endpoint)).collect();
+    // The `Local` policy always has this node's backups, but they are in service only if clients are meant to come here.
+    let has_clients =
+        item.internal_local || assignment::from_item(&item).iter().any(|it| it.nodes.contains(&facts.node_name));
+    let idle_backups: Vec<&Endpoint> =
+        endpoints.iter().filter(|endpoint| is_backup(endpoint) && !has_clients).collect();
     let mut closed = ClosedEndpoints::new();
     for family in Family::ALL {
         let ports = plan_frontends(&item, facts, family).into_iter().map(|(port, _)| port);
@@ -121,9 +152,12 @@ pub fn closed_endpoints(service: &ServiceView, facts: &NodeFacts) -> ClosedEndpo
         for (port, plan) in plans.filter(|(_, plan)| plan.protocol == Protocol::Tcp) {
             let open: BTreeSet<SocketAddr> =
                 spared.iter().filter_map(|endpoint| target_address(endpoint, port, facts)).collect();
-            let unready = plan.kept.iter().filter(|address| !open.contains(address));
+            let in_use: BTreeSet<SocketAddr> = plan.cluster.iter().map(|backend| backend.address).collect();
+            let idle = idle_backups.iter().filter_map(|endpoint| target_address(endpoint, port, facts));
+            let idle = idle.filter(|address| Family::from_ip(address.ip()) == family && !in_use.contains(address));
+            let unready = plan.kept.iter().copied().chain(idle).filter(|address| !open.contains(address));
             for frontend in bindings([&plan]).into_keys() {
-                closed.extend(unready.clone().map(|address| (frontend, *address)));
+                closed.extend(unready.clone().map(|address| (frontend, address)));
             }
         }
     }
@@ -190,6 +224,24 @@ mod tests {
         let closed = |endpoints: &[Endpoint]| closed(&ClosingServices::default(), &service("true", endpoints));
         assert_eq!(closed(std::slice::from_ref(&unreachable)), [""; 0]);
         assert_eq!(closed(&[unreachable, ready("10.0.0.2", 1)]), ["10.0.0.1:1"]);
+    }
+
+    #[test]
+    fn backup_replaces_a_silent_primary_whose_connections_wait_for_its_death() {
+        let marked = |address: &str, marks: &str| Endpoint {
+            ready: false,
+            serving: false,
+            hostname: marks.into(),
+            ..ready(address, 1)
+        };
+        let closed = |primary: Endpoint, is_dead: bool| {
+            let service = service("true", &[primary, marked("10.0.0.2", "/backup/-1")]);
+            let closed = closed_endpoints_with(&service, &NodeFacts::default(), |_| is_dead);
+            Vec::from_iter(closed.iter().map(|(_, endpoint)| endpoint.to_string()))
+        };
+        assert_eq!(closed(marked("10.0.0.1", "/unreachable"), false), [""; 0]);
+        assert_eq!(closed(marked("10.0.0.1", "/unreachable"), true), ["10.0.0.1:1"]);
+        assert_eq!(closed(ready("10.0.0.1", 1), false), ["10.0.0.2:1"]);
     }
 
     #[test]

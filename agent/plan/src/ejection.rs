@@ -4,12 +4,12 @@
 //! affected.
 //!
 //! Invariants:
-//! - A traffic policy chooses no failing endpoint while it has one that is not failing, even a terminating one.
+//! - A traffic policy chooses no failing endpoint while it has one that is not failing, even a backup or a terminating one.
 //! - If all endpoints of a policy are failing, it keeps them, because the probes may be wrong.
 
 use crate::eligibility::Tier;
 use crate::service::{Protocol, node_port, parse_addresses, target_address};
-use crate::service_index::ServiceIndex;
+use crate::service_index::{PortIndex, ServiceIndex};
 use crate::{Family, NodeFacts};
 use fairlead_proto::model::annotations;
 use fairlead_proto::v1::{Endpoint, ServicePort};
@@ -43,12 +43,28 @@ struct PortCandidates {
     local: Policy,
     /// This node's endpoints, whether or not the `Local` policy is in use.
     on_node: Policy,
+    /// The backup endpoints on all nodes.
+    backups: PersistentMap<SocketAddr, u32>,
     /// Whether external traffic uses the `Local` policy.
     is_external_local: bool,
 }
 
-/// The endpoints of one traffic policy: the ready ones, and the terminating ones that are its last resort. Both are
-/// empty if the policy is not in use.
+/// The tiers of a [`Policy`], of which all but the first are its reserve.
+const CLUSTER_TIERS: [Tier; 3] = [Tier::Ready, Tier::Backup, Tier::Fallback];
+const LOCAL_TIERS: [Tier; 3] = [Tier::ReadyOnNode, Tier::BackupOnNode, Tier::FallbackOnNode];
+
+/// Returns the endpoints of all of `tiers`. Only a Service with priorities has several groups to merge.
+fn merged(endpoints: &PortIndex, tiers: &[Tier]) -> PersistentMap<SocketAddr, u32> {
+    let mut groups = endpoints.groups(tiers);
+    let mut all = groups.next().map(|group| group.weights.clone()).unwrap_or_default();
+    for (address, weight) in groups.flat_map(|group| group.weights.iter()) {
+        all.insert(*address, *weight);
+    }
+    all
+}
+
+/// The endpoints of one traffic policy: the ready ones, and its reserve of backup and terminating ones. Both are empty if
+/// the policy is not in use.
 #[derive(Clone, Debug, Default)]
 struct Policy([PersistentMap<SocketAddr, u32>; 2]);
 
@@ -117,14 +133,20 @@ impl Candidates {
             let is_external = has_external_address || node_port(&item, port).is_some();
             let uses_cluster = !item.internal_local || is_external;
             let uses_local = item.internal_local || (item.external_local && is_external);
-            let policy = |is_used: bool, tiers: [Tier; 2]| {
-                if is_used { Policy(tiers.map(|tier| endpoints.select(&[tier]).weights)) } else { Policy::default() }
+            let policy = |is_used: bool, tiers: [Tier; 3]| {
+                let (ready, reserve) = tiers.split_at(1);
+                if is_used {
+                    Policy([merged(&endpoints, ready), merged(&endpoints, reserve)])
+                } else {
+                    Policy::default()
+                }
             };
             PortCandidates {
                 port: port.clone(),
-                cluster: policy(uses_cluster, [Tier::Ready, Tier::Fallback]),
-                local: policy(uses_local, [Tier::ReadyOnNode, Tier::FallbackOnNode]),
-                on_node: policy(true, [Tier::ReadyOnNode, Tier::FallbackOnNode]),
+                cluster: policy(uses_cluster, CLUSTER_TIERS),
+                local: policy(uses_local, LOCAL_TIERS),
+                on_node: policy(true, LOCAL_TIERS),
+                backups: merged(&endpoints, &[Tier::Backup]),
                 is_external_local: item.external_local && is_external,
             }
         };
@@ -166,13 +188,13 @@ impl Candidates {
         &self.addresses
     }
 
-    /// Returns [`Self::addresses`], and those of the terminating endpoints that replace them if all fail.
+    /// Returns [`Self::addresses`], and those of the backup and terminating endpoints that replace them if all fail.
     #[must_use]
     pub fn with_terminating(&self) -> &CandidateAddresses {
         &self.with_terminating
     }
 
-    /// Returns the endpoints that can replace each other: for each port and family, the ready and the terminating ones.
+    /// Returns the endpoints that can replace each other: for each port and family, the ready ones and the reserve.
     #[must_use]
     pub fn alternatives(&self) -> Vec<[CandidateAddresses; 2]> {
         // The `Cluster` policy, if it is in use, has all endpoints of the other.
@@ -221,16 +243,17 @@ impl Candidates {
     #[must_use]
     pub fn selection(&self, failing: &BTreeSet<SocketAddr>) -> Selection {
         let mut selection = Selection::default();
-        for PortCandidates { port, cluster, local, is_external_local, .. } in
+        for PortCandidates { port, cluster, local, backups, is_external_local, .. } in
             self.ports.iter().filter(|_| self.is_enabled)
         {
             let (cluster_tier, local_tier) = (cluster.working_tier(failing), local.working_tier(failing));
             let policies = [(cluster, cluster_tier), (local, local_tier)];
             selection.fails_locally |= *is_external_local && local.len() > 0 && local_tier.is_none();
+            let spares_terminating = cluster_tier == Some(0) || backups.keys().any(|backup| !failing.contains(backup));
             for address in failing.iter().copied() {
                 if policies.iter().any(|(policy, tier)| tier.is_some_and(|tier| policy.has(address, tier))) {
                     // The `Local` policy can keep it only as a terminating endpoint, which the other must not be using.
-                    let is_last_local = local_tier.is_none() && cluster_tier == Some(0) && local.has(address, 0);
+                    let is_last_local = local_tier.is_none() && spares_terminating && local.has(address, 0);
                     selection.ejected.push(EjectedEndpoint { address, port: port.clone(), is_last_local });
                 }
                 if policies.iter().any(|(policy, tier)| *tier != Some(0) && policy.has(address, tier.map_or(1, |_| 0)))
@@ -340,6 +363,21 @@ mod tests {
 
     fn external_local(item: &mut ServiceItem) {
         (item.external_local, item.external_ips) = (true, vec!["192.0.2.1".into()]);
+    }
+
+    #[test]
+    fn backups_replace_failing_endpoints_in_the_order_of_their_priorities() {
+        let mut service = service(4, 1, external_local);
+        for (endpoint, priority) in service.endpoints.clone().values().skip(1).zip([-2, -1, -2]) {
+            let hostname = format!("/backup/{priority}");
+            service.endpoints.insert(&Endpoint { ready: false, serving: false, hostname, ..endpoint });
+        }
+        for (failing, used) in
+            [(&[][..], &[1][..]), (&[3], &[1]), (&[1], &[3]), (&[1, 3], &[2, 4]), (&[1, 2, 3, 4], &[1])]
+        {
+            let port = &plan(&service, failing)[0];
+            assert_eq!((hosts(&port.cluster), hosts(&port.local)), (used.to_vec(), vec![1]), "{failing:?}");
+        }
     }
 
     #[test]

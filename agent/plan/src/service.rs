@@ -219,6 +219,8 @@ pub(crate) fn policy_tiers(plan: &PortPlan, item: &ServiceItem) -> [&'static [Ti
 fn select_backends(endpoints: &BTreeMap<SocketAddr, Eligibility>, tiers: &[Tier]) -> Vec<Backend> {
     let members = |tier: &Tier| -> Vec<Backend> {
         let members = endpoints.iter().filter(|(_, endpoint)| tier.includes(endpoint));
+        let highest = members.clone().map(|(_, endpoint)| endpoint.level).max();
+        let members = members.filter(|(_, endpoint)| Some(endpoint.level) == highest);
         members.map(|(address, endpoint)| Backend { address: *address, weight: endpoint.weight }).collect()
     };
     let mut backends = tiers.iter().map(members).find(|backends| !backends.is_empty()).unwrap_or_default();

@@ -5,7 +5,7 @@
 //!
 //! Invariant: an index does not depend on the sequence of updates that led to it.
 
-use crate::eligibility::{Eligibility, Tier};
+use crate::eligibility::{Eligibility, Level, Tier};
 use crate::service::{Protocol, target_address};
 use crate::{Family, HostFacts, NodeFacts};
 use fairlead_proto::v1::{Endpoint, ServicePort};
@@ -30,8 +30,8 @@ type PortKey = (Family, String, Protocol);
 pub(crate) struct PortIndex {
     /// The number of endpoints by target address and eligibility.
     counts: PersistentMap<(SocketAddr, Eligibility), u32>,
-    /// In the order of [`Tier::ALL`].
-    tiers: [Backends; Tier::ALL.len()],
+    /// The groups that are not empty.
+    tiers: BTreeMap<(Tier, Level), Backends>,
     /// The addresses that keep their connections while they are not selected.
     pub keeping: PersistentSet<SocketAddr>,
 }
@@ -105,16 +105,40 @@ impl ServiceIndex {
 impl PortIndex {
     /// Returns the endpoints of the first of `tiers` that has any.
     pub fn select(&self, tiers: &[Tier]) -> Backends {
-        let mut candidates = tiers.iter().map(|tier| &self.tiers[*tier as usize]);
-        candidates.find(|backends| !backends.weights.is_empty()).cloned().unwrap_or_default()
+        self.groups(tiers).next().cloned().unwrap_or_default()
+    }
+
+    /// Returns the groups of endpoints in the order in which a policy with these `tiers` falls back to them.
+    pub fn groups<'a>(&'a self, tiers: &'a [Tier]) -> impl Iterator<Item = &'a Backends> {
+        let levels = |tier: &Tier| self.tiers.range((*tier, Level::Standby(i32::MIN))..=(*tier, Level::Active)).rev();
+        tiers.iter().flat_map(levels).map(|(_, backends)| backends)
+    }
+
+    /// Returns the endpoint that counts at an address.
+    fn best_at(&self, address: SocketAddr) -> Option<Eligibility> {
+        let at_address = self.counts.iter_from(|(other, _)| *other < address).map(|(key, _)| *key);
+        at_address.take_while(|(other, _)| *other == address).last().map(|(_, best)| best)
+    }
+
+    /// Sets or removes the weight of `endpoint` in each of its groups.
+    fn set_weight(&mut self, address: SocketAddr, endpoint: Eligibility, weight: Option<u32>) {
+        for tier in Tier::ALL.into_iter().filter(|tier| tier.includes(&endpoint)) {
+            let group = self.tiers.entry((tier, endpoint.level)).or_default();
+            group.set(address, weight);
+            if group.weights.is_empty() {
+                self.tiers.remove(&(tier, endpoint.level));
+            }
+        }
     }
 
     fn count(&mut self, address: SocketAddr, eligibility: Eligibility, sign: i32) {
+        if let Some(old) = self.best_at(address) {
+            self.set_weight(address, old, None);
+        }
         self.counts.add_to_count((address, eligibility), sign);
-        let at_address = self.counts.iter_from(|(other, _)| *other < address).map(|(key, _)| *key);
-        let best = at_address.take_while(|(other, _)| *other == address).last().map(|(_, best)| best);
-        for (tier, backends) in Tier::ALL.into_iter().zip(&mut self.tiers) {
-            backends.set(address, best.filter(|best| tier.includes(best)).map(|best| best.weight));
+        let best = self.best_at(address);
+        if let Some(new) = best {
+            self.set_weight(address, new, Some(new.weight));
         }
         self.keeping.set(address, best.filter(|best| best.keeps_connections).map(|_| ()));
     }

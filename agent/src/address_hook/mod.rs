@@ -4,14 +4,15 @@
 //! the agent open. The agent's `schedule` uses one for each run: it sends a [`Request`], and gets a [`Reply`].
 //!
 //! Invariants:
-//! - A run starts only after a quorum has confirmed the owner. A node that is cut off never takes an address back.
+//! - An owner's run starts only after a quorum has confirmed it. A node that is cut off never takes an address back.
+//! - Without servers, the successor of a dead owner attaches the address once, and reports that when they return.
 //! - Closing the connection kills the program.
 
 mod runner;
 mod schedule;
 
 pub use runner::AddressHook;
-pub(crate) use schedule::{Context, serve};
+pub(crate) use schedule::{Context, HookStatus, serve};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

@@ -26,7 +26,7 @@ use crate::announce::unserved::{Faults, failing_conditions};
 use crate::announce::watched::{AddressTest, WatchedAddress};
 use crate::announce::{Context, Options};
 use crate::host::conditions::Reporter;
-use crate::host_monitor::{Echo, EchoSockets};
+use crate::host_monitor::Verdicts;
 use crate::timer::{EPOCH, Timer};
 use crate::view::shared::Subscription;
 use crate::view::subscription::Interest;
@@ -109,6 +109,9 @@ pub struct Announcer {
     resumed_at: Option<Duration>,
     assignments: Assignments,
     hosts: Hosts,
+    verdicts: Verdicts,
+    /// Whether this host has an address hook, once that is known.
+    has_hook: Option<bool>,
     /// The addresses that the view assigns to this node.
     assigned: BTreeSet<IpAddr>,
     /// The addresses that wait for their rules before the responder or the routes get them.
@@ -129,7 +132,6 @@ pub struct Announcer {
     listening: Vec<(IpAddr, u32)>,
     /// Whether that failed, and has to be repeated.
     sockets_failed: bool,
-    echoes: EchoSockets,
     export: Export,
     fallback: Fallback,
     /// When to check the routes, the ARP settings and the sockets next.
@@ -141,7 +143,8 @@ pub struct Announcer {
 impl Announcer {
     /// Creates an announcer that owns nothing.
     pub fn new(context: Context, interfaces: Interfaces, packets_per_second: u32, outputs: Outputs) -> Self {
-        let responder = Responder::new(context.node_name.clone(), interfaces, packets_per_second);
+        let table = context.shared.hosts().clone();
+        let responder = Responder::new(context.node_name.clone(), table, interfaces, packets_per_second);
         reports::register_metrics();
         reports::publish_counts(&responder);
         Self {
@@ -155,6 +158,8 @@ impl Announcer {
             resumed_at: None,
             assignments: Assignments::default(),
             hosts: Hosts::default(),
+            verdicts: Verdicts::default(),
+            has_hook: None,
             assigned: BTreeSet::new(),
             pending: BTreeMap::new(),
             needs_confirmation: false,
@@ -166,7 +171,6 @@ impl Announcer {
             sockets: Sockets::default(),
             listening: Vec::new(),
             sockets_failed: false,
-            echoes: EchoSockets::new(),
             check_at: None,
             announce_errors: ErrorLog::new("announce", "cannot send or receive ARP and NDP for LoadBalancer addresses"),
             export_errors: ErrorLog::new("export", "cannot export routes for LoadBalancer addresses"),
@@ -181,6 +185,7 @@ impl Announcer {
         host.mark_changed();
         let mut blocked_internally = options.conditions.blocked_only_internally();
         let mut connected = self.context.link.connected();
+        let mut verdicts = self.context.shared.hosts().verdicts();
         let mut confirmation: Option<Confirmation> = None;
         let mut timer = Timer::new();
         self.read_view(Freshness::MayBeStale);
@@ -228,6 +233,17 @@ impl Announcer {
                 }
                 Ok(()) = options.failing_locally.changed() => {
                     self.faults.failing_locally = options.failing_locally.borrow_and_update().clone();
+                    self.publish_unserved();
+                }
+                Ok(()) = verdicts.changed() => {
+                    self.verdicts = verdicts.borrow_and_update().clone();
+                    self.follow_verdicts();
+                }
+                Ok(()) = options.hook.changed() => {
+                    let hook = options.hook.borrow_and_update().clone();
+                    self.has_hook = hook.is_installed;
+                    self.faults.unattached = hook.unattached;
+                    self.publish_hook();
                     self.publish_unserved();
                 }
                 Ok(()) = options.client_failures.changed() => {
@@ -281,11 +297,9 @@ impl Announcer {
             self.responder.set_stand_in(stand_in);
         }
 
-        // Replies that are still unread would look like silence.
-        for echo in self.echoes.receive() {
-            self.responder.receive_echo(now, echo.address);
-        }
+        self.context.shared.pinger.receive();
         let output = self.responder.poll(now);
+        self.context.shared.pinger.send(&output.echoes);
         let has_changed = self.responder.take_changed();
         // This opens the sockets that the frames need.
         if has_changed || (is_check_due && self.sockets_failed) {
@@ -293,10 +307,6 @@ impl Announcer {
         }
         for frame in &output.frames {
             self.send(frame);
-        }
-        for address in output.echoes {
-            // A failure does not matter: ARP or NDP follows an echo request that is not answered.
-            let _ = self.echoes.send(Echo { address, sequence: 0 });
         }
 
         if has_changed {

@@ -10,7 +10,7 @@
 //! The kernel lowers the copy's TTL but does not test it. The rules do, so that a packet cannot circle for ever between
 //! two nodes whose views differ. It is then dropped and not reset, because they soon agree and the client sends it again.
 
-use crate::announce::standby::DEAD_AFTER;
+use crate::failover_timers::hosts::DEAD_AFTER;
 use crate::kernel::catalog::HANDOFF_CHAIN;
 use crate::kernel::keeper::{Chain, Jump, Position, Set, Table, TableChain, needs_no_escaping};
 use crate::plan::Family;

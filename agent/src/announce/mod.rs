@@ -28,7 +28,7 @@ mod pacer;
 pub(crate) mod packet;
 mod reports;
 mod responder;
-mod role;
+pub(crate) mod role;
 mod routes;
 mod segment;
 mod signature;
@@ -38,6 +38,7 @@ mod takeover;
 mod unserved;
 pub(crate) mod watched;
 
+use crate::address_hook::HookStatus;
 use crate::host::conditions::Reporter;
 use crate::kernel::KernelError;
 use crate::kernel::keeper::Inventory;
@@ -92,6 +93,8 @@ pub(crate) struct Options {
     pub(crate) client_failures: watch::Receiver<ClientFailures>,
     /// The Services whose endpoints on this node are all failing.
     pub(crate) failing_locally: watch::Receiver<BTreeSet<NamespacedName>>,
+    /// What the address hook can do.
+    pub(crate) hook: watch::Receiver<HookStatus>,
     /// The rate of announcements and probes on each interface, in each family.
     pub(crate) packets_per_second: u32,
     /// Where the tables and chains are entered.
@@ -106,6 +109,7 @@ pub fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) ->
         conditions: Reporter::default(),
         client_failures: watch::Sender::default().subscribe(),
         failing_locally: watch::Sender::default().subscribe(),
+        hook: watch::Sender::default().subscribe(),
         packets_per_second: DEFAULT_PACKETS_PER_SECOND,
         inventory: Inventory::default(),
     };
@@ -129,6 +133,7 @@ pub(crate) fn start_with(
     let (support, receiver) = watch::channel(FailoverSupport {
         layer2: permission.is_ok(),
         takeover: true,
+        fallbacks: true,
         routed: routes::is_usable_table(context.export_table),
         interfaces: interfaces.report(),
         ..FailoverSupport::default()

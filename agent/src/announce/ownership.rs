@@ -72,6 +72,11 @@ pub struct Ownership {
     distrust: Distrust,
     /// Slows down an address that keeps moving, between whichever nodes.
     damping: Damping,
+    /// Whether a switch seems to have answered for a former holder. That is heard while probing, and verified after the
+    /// announcements.
+    suspects_proxy: bool,
+    /// Whether the holder from which this node last took over was still answering. It is reported after any later probes.
+    has_displaced_live_holder: bool,
 }
 
 impl Ownership {
@@ -91,6 +96,8 @@ impl Ownership {
             back_off: BackOff::new(now),
             distrust: Distrust::default(),
             damping: Damping::default(),
+            suspects_proxy: false,
+            has_displaced_live_holder: false,
         };
         if ownership.role.is_owner() {
             ownership.start_as_owner(now, freshness);
@@ -140,6 +147,12 @@ impl Ownership {
     /// Returns whether this node holds the address as its confirmed owner.
     pub fn is_settled(&self) -> bool {
         self.state() == State::Holding && self.role.is_owner() && self.doubted_at.is_none()
+    }
+
+    /// Returns whether this node is a backup, and has taken over from a holder that answered but did not serve. The
+    /// address must then not return by itself.
+    pub fn has_displaced_primary(&self) -> bool {
+        self.has_displaced_live_holder && self.role.backups.contains(&self.role.own)
     }
 
     /// Returns what the servers should be told. Each observation lasts until the view reflects it.

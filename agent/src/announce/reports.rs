@@ -61,8 +61,12 @@ impl Reports {
 }
 
 fn to_report(observed: Observed) -> AddressReport {
-    let mut report =
-        AddressReport { ip: observed.ip.to_string(), generation: observed.generation, ..Default::default() };
+    let mut report = AddressReport {
+        ip: observed.ip.to_string(),
+        generation: observed.generation,
+        holder_answered: observed.has_displaced_primary,
+        ..Default::default()
+    };
     match observed.observation {
         Observation::TakenOver => report.set_observation(AddressObservation::TakenOver),
         Observation::Unused => report.set_observation(AddressObservation::Unused),

@@ -17,6 +17,7 @@ use crate::announce::role::{Freshness, Role};
 use crate::announce::segment::SegmentId;
 use crate::announce::signature::NodeId;
 use crate::announce::standby::{Hosts, Silent, Standby};
+use crate::host_monitor::HostTable;
 use crate::packet::Mac;
 use crate::plan::Family;
 use fairlead_proto::mutant::{FailoverMutant, is_failover_on};
@@ -78,12 +79,12 @@ pub struct Responder {
 
 impl Responder {
     /// Creates a responder without addresses.
-    pub fn new(node_name: String, interfaces: Interfaces, packets_per_second: u32) -> Self {
+    pub fn new(node_name: String, table: HostTable, interfaces: Interfaces, packets_per_second: u32) -> Self {
         Self {
             node_name,
             interfaces,
             addresses: Addresses::default(),
-            standby: Standby::default(),
+            standby: Standby::new(table),
             pacers: Pacers::new(packets_per_second),
             handoffs: Handoffs::default(),
             silent: Silent::default(),

@@ -1,6 +1,7 @@
 //! What an assignment means for this node. Pure.
 
 use crate::announce::signature::{NodeId, Term};
+use crate::host_monitor::Verdicts;
 use fairlead_proto::v1::AddressAssignment;
 
 /// Whether an assignment can be relied on to be the servers' latest.
@@ -21,6 +22,8 @@ pub struct Role {
     pub owner: NodeId,
     /// The nodes that take over without the servers, in that order.
     pub successors: Vec<NodeId>,
+    /// Those of them whose endpoints have a lower priority than the owner's.
+    pub backups: Vec<NodeId>,
     /// Rises whenever the owner changes.
     pub generation: u64,
     /// The address is new, and no node may answer for it yet. Only its owner has a role.
@@ -48,6 +51,7 @@ impl Role {
             own: NodeId::new(own),
             owner: NodeId::new(owner),
             successors: assignment.successors.iter().map(|name| NodeId::new(name)).collect(),
+            backups: assignment.backups.iter().map(|name| NodeId::new(name)).collect(),
             generation: assignment.generation,
             is_new,
             has_conflict,
@@ -63,6 +67,11 @@ impl Role {
         self.owner != earlier.owner || self.generation != earlier.generation
     }
 
+    /// Returns whether the servers accept any takeover by `node`: it is a successor, and as good as the owner.
+    pub fn may_keep(&self, node: NodeId) -> bool {
+        self.successors.contains(&node) && !self.backups.contains(&node)
+    }
+
     /// Returns the term of the owner.
     pub fn term(&self) -> Term {
         Term { generation: self.generation, takeovers: 0 }
@@ -74,4 +83,12 @@ impl Role {
         let before = candidates.take_while(|node| **node != self.own);
         u32::try_from(before.count()).unwrap_or(u32::MAX)
     }
+}
+
+/// Returns whether the node `own` has to serve a Routed address, because all nodes before it are dead and no server is
+/// there to choose others.
+pub fn replaces_dead_nodes(own: &str, assignment: &AddressAssignment, verdicts: &Verdicts) -> bool {
+    let is_dead = |node: &String| verdicts.dead.contains(node);
+    let is_next = assignment.successors.iter().find(|node| !is_dead(node)).is_some_and(|node| node == own);
+    assignment.routed && verdicts.is_without_servers && assignment.nodes.iter().all(is_dead) && is_next
 }

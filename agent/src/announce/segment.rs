@@ -1,12 +1,15 @@
-//! Finds out which neighbors respond on one interface, in one IP family. Pure.
+//! Chooses the neighbors to probe on one interface, in one IP family, and weighs their records in the host table. Pure.
 //!
 //! A holder's silence may be this node's own fault. It counts only while a *witness* responds: the gateway, another
 //! node, or a client that has asked for an address. Neighbors get echo requests, and ARP or NDP only while those go
 //! unanswered, because switches limit the rate of ARP. Their kernels reply, so a stalled agent does not look dead.
 
-use crate::failover_timers::neighbors::{
+use crate::echo::Echo;
+use crate::failover_timers::hosts::{
     GATEWAY_SETTLING, LOST_AFTER, OVERDUE_INTERVAL, SLOW_INTERVAL, URGENT_PERIOD, WATCH_INTERVAL,
 };
+use crate::host_monitor::record::{MIN_PROBES, Record, Silence, TOLERANCE};
+use crate::host_monitor::{HostKey, HostTable};
 use crate::plan::Family;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;
@@ -15,14 +18,10 @@ use std::time::Duration;
 /// Once a neighbor has been silent for this long, ARP requests or neighbor solicitations to it are this far apart. A
 /// takeover has begun by then, and its announcements need most of what the switch lets through.
 const RESOLVE_PAUSE: Duration = Duration::from_millis(300);
-/// A probe may be sent this much early, so that all share one timer.
-const TOLERANCE: Duration = Duration::from_millis(10);
 /// Any response shows for this long that the link works: until a witness's next probe, and a retry, are overdue.
 const CONNECTED_FOR: Duration = SLOW_INTERVAL.saturating_add(WATCH_INTERVAL.saturating_mul(2));
 /// A response of the gateway shows for this long that it is reached: until its next probe is overdue.
 const GATEWAY_REACHED_FOR: Duration = SLOW_INTERVAL.saturating_add(WATCH_INTERVAL);
-/// A silence counts only after this many probes, however long this process did not run.
-const MIN_PROBES: u32 = 4;
 /// This node is cut off after more rounds than this without a response. One round may be in flight, and one lost.
 const MAX_QUIET_ROUNDS: u32 = 2;
 /// Number of other nodes, and of clients, that are witnesses at one time.
@@ -43,111 +42,42 @@ impl SegmentId {
     }
 }
 
-/// An echo request to send to a neighbor.
+/// An ARP request or neighbor solicitation to send to a neighbor.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Probe {
+pub struct Resolution {
     /// Index of the interface.
     pub interface: u32,
     pub address: IpAddr,
-    /// Whether the neighbor also gets an ARP request or neighbor solicitation.
-    pub resolves: bool,
 }
 
-/// How a neighbor has responded to a probe.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Response {
-    Echo,
-    /// With an ARP reply or neighbor advertisement.
-    Resolution,
-}
-
-/// A holder's host or a witness.
+/// How far this segment has followed the record of a holder's host or a witness.
 #[derive(Debug, Default)]
 struct Neighbor {
+    /// The last response and the last probe that have been acted on.
     heard_at: Option<Duration>,
     probed_at: Option<Duration>,
-    /// When the probe before the last one was sent.
-    previously_probed_at: Duration,
-    /// The number of probes since the last reply.
-    unanswered: u32,
-    /// When the first of them was sent.
-    silent_since: Duration,
-    /// Whether the last echo request is unanswered.
-    awaits_echo: bool,
-    /// When it last got an ARP request or neighbor solicitation.
-    resolved_at: Duration,
-    /// When it last responded after a silence that counted.
-    recovered_at: Option<Duration>,
+    /// When it last got a [`Resolution`].
+    resolved_at: Option<Duration>,
 }
 
 impl Neighbor {
-    fn silence(&self, now: Duration) -> Duration {
-        if self.unanswered == 0 { Duration::ZERO } else { now.saturating_sub(self.silent_since) }
-    }
-
-    /// Returns its silence up to the last probe that it has had the time to answer. It may have returned since.
-    fn proven_silence(&self, now: Duration) -> Duration {
-        let last_missed = self.probed_at.filter(|at| now + TOLERANCE >= *at + WATCH_INTERVAL);
-        self.silence(last_missed.unwrap_or(self.previously_probed_at))
-    }
-
-    fn is_overdue(&self, now: Duration) -> bool {
-        self.silence(now) + TOLERANCE >= WATCH_INTERVAL
-    }
-
-    /// Returns whether enough probes are unanswered for its silence to count.
-    fn is_silent(&self) -> bool {
-        self.unanswered >= MIN_PROBES
-    }
-
-    /// Returns whether a probe is unanswered besides the last one, which may still be in flight.
-    fn has_missed_probe(&self) -> bool {
-        self.unanswered > 1
-    }
-
-    /// Returns the interval between its probes: `usual` while it responds, and `urgent` at the start of a silence.
-    fn interval(&self, now: Duration, usual: Duration, urgent: Duration) -> Duration {
-        if !self.is_overdue(now) {
-            usual
-        } else if self.silence(now) < URGENT_PERIOD {
-            urgent
-        } else {
-            usual.max(SLOW_INTERVAL)
-        }
-    }
-
-    fn is_due(&self, now: Duration, interval: Duration) -> bool {
-        self.probed_at.is_none_or(|at| now + TOLERANCE >= at + interval)
-    }
-
-    /// Records a probe, and returns whether it includes ARP or NDP.
-    fn record_probe(&mut self, now: Duration) -> bool {
-        if self.unanswered == 0 {
-            self.silent_since = now;
-        }
-        self.previously_probed_at = self.probed_at.unwrap_or(now);
-        self.probed_at = Some(now);
-        self.unanswered = self.unanswered.saturating_add(1);
-
-        let is_paused = self.silence(now) > RESOLVE_PAUSE && now < self.resolved_at + RESOLVE_PAUSE;
+    /// Returns whether a [`Resolution`] goes with the latest echo request.
+    fn needs_resolution(&self, record: &Record, now: Duration) -> bool {
+        let is_recent = self.resolved_at.is_some_and(|at| now < at + RESOLVE_PAUSE);
+        let is_paused = is_recent && record.own_silence().length(now) > RESOLVE_PAUSE;
         // A firewall may drop echo requests, but hardly ARP or NDP.
-        let resolves = self.awaits_echo && !is_paused;
-        self.awaits_echo = true;
-        if resolves {
-            self.resolved_at = now;
-        }
-        resolves
+        record.without_echo.has_missed_probe() && !is_paused
     }
+}
 
-    fn record_response(&mut self, response: Response, now: Duration) {
-        if self.is_silent() {
-            self.recovered_at = Some(now);
-        }
-        self.heard_at = Some(now);
-        self.unanswered = 0;
-        if response == Response::Echo {
-            self.awaits_echo = false;
-        }
+/// Returns the interval between a neighbor's probes: `usual` while it responds, and `urgent` at the start of a silence.
+fn interval(silence: Silence, now: Duration, usual: Duration, urgent: Duration) -> Duration {
+    if !silence.is_overdue(now) {
+        usual
+    } else if silence.length(now) < URGENT_PERIOD {
+        urgent
+    } else {
+        usual.max(SLOW_INTERVAL)
     }
 }
 
@@ -162,7 +92,8 @@ pub struct Targets {
 
 /// The result of [`Segment::tick`].
 pub struct Round {
-    pub probes: Vec<Probe>,
+    pub echoes: Vec<Echo>,
+    pub resolutions: Vec<Resolution>,
     /// When to tick again.
     pub next_at: Duration,
 }
@@ -172,8 +103,11 @@ pub struct Round {
 pub struct Segment {
     /// Index of the interface.
     interface: u32,
+    table: HostTable,
     neighbors: BTreeMap<IpAddr, Neighbor>,
     gateway: Option<IpAddr>,
+    /// Whether the gateway was lost at the last tick.
+    had_lost_gateway: bool,
     /// The other hosts of the cluster on this segment. A silent one goes to the back.
     peers: VecDeque<IpAddr>,
     /// Hosts that have asked for an address. They are the witnesses of last resort.
@@ -193,11 +127,13 @@ pub struct Segment {
 /// Inputs.
 impl Segment {
     /// Creates a segment without neighbors on the interface with this index.
-    pub fn new(interface: u32) -> Self {
+    pub fn new(interface: u32, table: HostTable) -> Self {
         Self {
             interface,
+            table,
             neighbors: BTreeMap::new(),
             gateway: None,
+            had_lost_gateway: false,
             peers: VecDeque::new(),
             clients: Vec::new(),
             heard_at: None,
@@ -225,37 +161,52 @@ impl Segment {
         if is_known {
             return;
         }
-        self.clients.retain(|client| !self.neighbors.get(client).is_some_and(Neighbor::has_missed_probe));
+        let responds = |client: &IpAddr| !self.record(*client).unheard.has_missed_probe();
+        self.clients = self.clients.iter().copied().filter(responds).collect();
         if self.clients.len() < WITNESSES {
             self.clients.push(address);
         }
     }
 
-    /// Records a response. Returns `true` if it ends an outage in which announcements may have been missed.
-    pub fn hear(&mut self, address: IpAddr, response: Response, now: Duration) -> bool {
-        let has_gateway_returned = self.gateway == Some(address) && self.has_lost_gateway(now);
-        let has_rejoined = self.is_isolated(now) || has_gateway_returned;
-        let Some(neighbor) = self.neighbors.get_mut(&address) else { return false };
-        neighbor.record_response(response, now);
+    /// Changes a neighbor's record.
+    pub fn update(&self, address: IpAddr, change: impl FnOnce(&mut Record)) {
+        self.table.update(HostKey::on_interface(address, self.interface), change);
+    }
 
+    /// Takes the new responses from the table. Returns `true` if they end an outage in which announcements may have
+    /// been missed.
+    pub fn read_responses(&mut self, now: Duration) -> bool {
+        let mut latest = None;
+        let mut has_rejoined = self.is_isolated(now);
+        for (address, neighbor) in &mut self.neighbors {
+            let heard_at = self.table.get(HostKey::on_interface(*address, self.interface)).heard_at;
+            if heard_at > neighbor.heard_at {
+                neighbor.heard_at = heard_at;
+                latest = latest.max(heard_at);
+                has_rejoined |= self.gateway == Some(*address) && std::mem::take(&mut self.had_lost_gateway);
+            }
+        }
+        if latest.is_none() {
+            return false;
+        }
         if self.is_cut_off() {
             // The others' silence so far was probably this node's own. The gateway stays lost until it responds.
-            for (other, neighbor) in &mut self.neighbors {
-                if self.gateway != Some(*other) {
-                    neighbor.unanswered = 0;
+            for (other, neighbor) in &self.neighbors {
+                if self.gateway != Some(*other) && neighbor.heard_at != latest {
+                    self.update(*other, Record::excuse);
                 }
             }
             self.reconnected_at = Some(now);
         }
-        self.heard_at = Some(now);
+        self.heard_at = latest;
         self.quiet_rounds = 0;
         has_rejoined
     }
 
     /// Forgets all evidence, because this process did not run.
     pub fn forget(&mut self) {
-        for neighbor in self.neighbors.values_mut() {
-            neighbor.unanswered = 0;
+        for address in self.neighbors.keys() {
+            self.update(*address, Record::excuse);
         }
         self.heard_at = None;
         self.quiet_rounds = 0;
@@ -271,9 +222,9 @@ impl Segment {
         let mut has_overdue_holder = false;
         let mut is_urgent = false;
         for (address, usual) in &targets.holders {
-            let holder = self.neighbors.entry(*address).or_default();
-            let interval = holder.interval(now, *usual, OVERDUE_INTERVAL);
-            has_overdue_holder |= holder.is_overdue(now);
+            let silence = self.record(*address).own_silence();
+            let interval = interval(silence, now, *usual, OVERDUE_INTERVAL);
+            has_overdue_holder |= silence.is_overdue(now);
             // A silence has just begun, and a takeover may depend on a witness.
             is_urgent |= interval == OVERDUE_INTERVAL;
             intervals.insert(*address, interval);
@@ -286,39 +237,51 @@ impl Segment {
             witnesses = self.choose_witnesses(now, targets, is_urgent);
         }
         for address in &witnesses {
-            self.neighbors.entry(*address).or_default();
             let interval = if is_urgent { WATCH_INTERVAL } else { self.witness_interval(*address, now) };
             // A holder can be a witness too.
             let shortest = intervals.entry(*address).or_insert(interval);
             *shortest = interval.min(*shortest);
         }
-        self.drop_unprobed(&intervals);
+        self.neighbors.retain(|address, _| intervals.contains_key(address));
 
-        let mut probes = Vec::new();
-        for (address, interval) in &intervals {
-            if let Some(neighbor) = self.neighbors.get_mut(address)
-                && neighbor.is_due(now, *interval)
-            {
-                let resolves = neighbor.record_probe(now);
-                probes.push(Probe { interface: self.interface, address: *address, resolves });
+        let mut echoes = Vec::new();
+        let mut resolutions = Vec::new();
+        let mut has_asked_witness = false;
+        for (&address, interval) in &intervals {
+            let key = HostKey::on_interface(address, self.interface);
+            echoes.extend(self.table.probe(key, *interval, now));
+            // Another part of the agent may have sent the probe.
+            let record = self.table.get(key);
+            let new = Neighbor { heard_at: record.heard_at, ..Neighbor::default() };
+            let neighbor = self.neighbors.entry(address).or_insert(new);
+            if std::mem::replace(&mut neighbor.probed_at, record.probed_at) == record.probed_at {
+                continue;
+            }
+            has_asked_witness |= witnesses.contains(&address) && record.unheard.probes > 0;
+            // The first answer tells a holder's Ethernet address, in whose name a switch may answer.
+            let is_new_holder = neighbor.resolved_at.is_none() && targets.holders.contains_key(&address);
+            if is_new_holder || neighbor.needs_resolution(&record, now) {
+                neighbor.resolved_at = Some(now);
+                resolutions.push(Resolution { interface: self.interface, address });
             }
         }
+        self.had_lost_gateway = self.has_lost_gateway(now);
         // A round counts as quiet from its start until anything responds.
-        if probes.iter().any(|probe| witnesses.contains(&probe.address)) {
+        if has_asked_witness {
             if self.quiet_rounds == 0 {
                 self.quiet_since = now;
             }
             self.quiet_rounds = self.quiet_rounds.saturating_add(1);
         }
         let delay = intervals.into_values().fold(SLOW_INTERVAL, Duration::min);
-        Round { probes, next_at: towards_beat(now, delay) }
+        Round { echoes, resolutions, next_at: towards_beat(now, delay) }
     }
 
     /// Moves silent peers from the front to the back, so that others become witnesses.
     fn rotate_silent_peers(&mut self) {
         for _ in 0..WITNESSES.min(self.peers.len()) {
-            let first = self.peers.front().and_then(|peer| self.neighbors.get(peer));
-            if first.is_some_and(Neighbor::is_silent) {
+            let first = self.peers.front().filter(|peer| self.neighbors.contains_key(peer));
+            if first.is_some_and(|peer| self.record(*peer).unheard.counts()) {
                 self.peers.rotate_left(1);
             }
         }
@@ -327,7 +290,8 @@ impl Segment {
     /// Returns the gateway, then other nodes and then clients, each only while those before do not respond.
     fn choose_witnesses(&self, now: Duration, targets: &Targets, is_urgent: bool) -> Vec<IpAddr> {
         let is_responding = |address: &IpAddr| {
-            self.neighbors.get(address).is_some_and(|known| known.heard_at.is_some() && !known.is_overdue(now))
+            let record = self.record(*address);
+            record.heard_at.is_some() && !record.unheard.is_overdue(now)
         };
         let mut chosen = Vec::from_iter(self.gateway);
         // A takeover cannot wait to find out that the gateway does not respond.
@@ -347,23 +311,7 @@ impl Segment {
         // A witness's silence matters only if it is the gateway, or if nobody else responds either.
         let has_just_gone_quiet = self.quiet_rounds > 0 && now < self.quiet_since + URGENT_PERIOD;
         let matters = has_just_gone_quiet || self.gateway == Some(address);
-        match self.neighbors.get(&address) {
-            Some(witness) if matters => witness.interval(now, SLOW_INTERVAL, WATCH_INTERVAL),
-            _ => SLOW_INTERVAL,
-        }
-    }
-
-    /// Forgets the neighbors that are not probed, except those that would be the next witnesses.
-    fn drop_unprobed(&mut self, probed: &BTreeMap<IpAddr, Duration>) {
-        self.neighbors.retain(|address, neighbor| {
-            if probed.contains_key(address) {
-                return true;
-            }
-            // Its silence must not grow while it is not asked.
-            neighbor.unanswered = 0;
-            let is_next_peer = self.peers.iter().take(WITNESSES).any(|peer| peer == address);
-            is_next_peer || self.gateway == Some(*address)
-        });
+        if matters { interval(self.record(address).unheard, now, SLOW_INTERVAL, WATCH_INTERVAL) } else { SLOW_INTERVAL }
     }
 }
 
@@ -380,29 +328,25 @@ fn towards_beat(now: Duration, delay: Duration) -> Duration {
 
 /// Queries.
 impl Segment {
-    /// Returns when a neighbor last responded.
-    pub fn heard_at(&self, address: IpAddr) -> Option<Duration> {
-        self.neighbors.get(&address)?.heard_at
+    pub fn record(&self, address: IpAddr) -> Record {
+        self.table.get(HostKey::on_interface(address, self.interface))
     }
 
-    /// Returns for how long a holder has been silent while a witness responds, or `None` if that is not the case.
-    pub fn silence(&self, address: IpAddr, now: Duration) -> Option<Duration> {
-        let holder = self.neighbors.get(&address)?;
-        if !holder.is_silent() || !self.is_connected(now) {
+    /// Returns the length of a holder's silence, if it counts and a witness responds meanwhile.
+    pub fn witnessed(&self, silence: Silence, now: Duration) -> Option<Duration> {
+        if !silence.counts() || !self.is_connected(now) {
             return None;
         }
         // Replies to the probes from before the silence are read until then, and witness nothing.
-        let old_replies_until = holder.silent_since + WATCH_INTERVAL + TOLERANCE;
+        let old_replies_until = now.saturating_sub(silence.length(now)) + WATCH_INTERVAL + TOLERANCE;
         let is_witnessed = self.heard_at.is_some_and(|at| at > old_replies_until);
-        is_witnessed.then_some(holder.silence(now))
+        is_witnessed.then_some(silence.length(now))
     }
 
-    /// Like [`Self::silence`], but needs no witness where there may be none. It leaves out the time since the last probe,
-    /// because the probes of a host that has been silent for long are far apart.
-    pub fn absence(&self, address: IpAddr, now: Duration) -> Option<Duration> {
-        let holder = self.neighbors.get(&address)?;
-        let is_silent = if self.gateway.is_some() { self.silence(address, now).is_some() } else { holder.is_silent() };
-        is_silent.then(|| holder.proven_silence(now))
+    /// Returns whether a former holder is dead. That needs no witness where there may be none.
+    pub fn is_dead(&self, address: IpAddr, now: Duration) -> bool {
+        let silence = self.record(address).unheard;
+        silence.proves_death(now, self.patience) && (self.gateway.is_none() || self.witnessed(silence, now).is_some())
     }
 
     /// Returns whether some neighbor has just responded.
@@ -429,7 +373,7 @@ impl Segment {
     /// Returns whether the gateway does not respond.
     pub fn has_lost_gateway(&self, now: Duration) -> bool {
         let Some(gateway) = self.probed_gateway() else { return false };
-        gateway.is_silent() && gateway.silence(now) >= LOST_AFTER + self.patience
+        gateway.unheard.counts() && gateway.unheard.length(now) >= LOST_AFTER + self.patience
     }
 
     /// Returns whether the gateway responds, and has not just returned.
@@ -437,10 +381,10 @@ impl Segment {
         let Some(gateway) = self.probed_gateway() else { return false };
         let has_just_responded = gateway.heard_at.is_some_and(|at| now < at + GATEWAY_REACHED_FOR);
         let has_just_returned = gateway.recovered_at.is_some_and(|at| now < at + GATEWAY_SETTLING);
-        has_just_responded && !gateway.has_missed_probe() && !has_just_returned
+        has_just_responded && !gateway.unheard.has_missed_probe() && !has_just_returned
     }
 
-    fn probed_gateway(&self) -> Option<&Neighbor> {
-        self.neighbors.get(&self.gateway?)
+    fn probed_gateway(&self) -> Option<Record> {
+        self.gateway.filter(|gateway| self.neighbors.contains_key(gateway)).map(|gateway| self.record(gateway))
     }
 }

@@ -10,10 +10,13 @@ mod watch;
 
 use crate::announce::addresses::WatchedHolder;
 use crate::announce::interfaces::Interfaces;
-use crate::announce::segment::{Probe, Segment, SegmentId, Targets};
+use crate::announce::segment::{Resolution, Segment, SegmentId, Targets};
 use crate::announce::signature::NodeId;
 use crate::announce::takeover::Evidence;
-use crate::failover_timers::neighbors::{LOST_AFTER, WATCH_INTERVAL};
+use crate::echo::Echo;
+use crate::failover_timers::hosts::{LOST_AFTER, WATCH_INTERVAL};
+use crate::host_monitor::HostTable;
+use crate::host_monitor::record::Record;
 use crate::packet::Mac;
 use crate::plan::Family;
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,9 +30,6 @@ const FULL_RATE_HOLDERS: f64 = 6.0;
 const BACKGROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// The interval is at least this much per host, which limits these probes to 5 per second.
 const BACKGROUND_INTERVAL_PER_HOST: Duration = Duration::from_millis(200);
-/// A former holder counts as dead after this much silence, and its connections are reset. That outlasts the pause of a
-/// virtual machine for a snapshot or a migration.
-pub const DEAD_AFTER: Duration = Duration::from_secs(5);
 
 /// The addresses of the cluster's other hosts.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -83,7 +83,8 @@ pub struct Silent {
 /// What to do after a tick.
 #[derive(Default)]
 pub struct Tick {
-    pub probes: Vec<Probe>,
+    pub echoes: Vec<Echo>,
+    pub resolutions: Vec<Resolution>,
     pub checks: Vec<Check>,
     pub suspects: Vec<Suspect>,
 }
@@ -108,6 +109,9 @@ pub struct Suspect {
 #[derive(Default)]
 pub struct Standby {
     hosts: Hosts,
+    table: HostTable,
+    /// The Ethernet addresses of other nodes, as far as they have been heard.
+    macs: BTreeMap<WatchId, Mac>,
     segments: BTreeMap<SegmentId, Segment>,
     /// The segments on which this node answers, or is about to.
     held: BTreeSet<SegmentId>,
@@ -120,8 +124,13 @@ pub struct Standby {
 }
 
 impl Standby {
+    pub fn new(table: HostTable) -> Self {
+        Self { table, ..Self::default() }
+    }
+
     /// Sets the other hosts. [`Self::follow_interfaces`] and [`Self::set_work`] apply them.
     pub fn set_hosts(&mut self, hosts: Hosts) {
+        self.macs.retain(|id, _| hosts.nodes.contains_key(&id.holder));
         self.hosts = hosts;
     }
 
@@ -198,7 +207,7 @@ impl Standby {
         self.segments.retain(|id, segment| used.contains(id) || segment.is_isolated(now));
         for id in used {
             self.segments.entry(id).or_insert_with(|| {
-                let mut segment = Segment::new(id.interface);
+                let mut segment = Segment::new(id.interface, self.table.clone());
                 set_witnesses(&mut segment, id, &self.hosts, interfaces);
                 segment
             });
@@ -236,7 +245,35 @@ impl Standby {
     pub fn answered(&mut self, segment: SegmentId, holder: NodeId, ip: IpAddr, mac: Mac) -> Option<&Watch> {
         let watch = self.watches.get_mut(&WatchId { segment, holder })?;
         watch.answered(ip, mac);
+        if let Some(host) = watch.host {
+            self.table.update(host, Record::hear_agent);
+            self.macs.insert(WatchId { segment, holder }, mac);
+        }
         Some(watch)
+    }
+
+    /// Records an ARP reply or neighbor advertisement without a signature.
+    pub fn resolved(&mut self, now: Duration, segment: SegmentId, ip: IpAddr, mac: Mac) {
+        let Some(neighbors) = self.segments.get(&segment) else { return };
+        neighbors.update(ip, |record| record.hear(now));
+        if let Some((holder, _)) = self.hosts.nodes.iter().find(|(_, node)| node.addresses.contains(&ip)) {
+            self.macs.insert(WatchId { segment, holder: *holder }, mac);
+        }
+        for (id, watch) in &mut self.watches {
+            if id.segment == segment && watch.addresses.contains_key(&ip) {
+                watch.named_by_proxy = Some(mac);
+            }
+        }
+    }
+
+    /// Returns whether an Ethernet address is known to be another node's.
+    pub fn is_node(&self, mac: Mac) -> bool {
+        self.macs.values().any(|known| *known == mac)
+    }
+
+    /// Takes the new responses from the table, and returns the segments on which they end an outage.
+    pub fn read_responses(&mut self, now: Duration) -> Vec<SegmentId> {
+        self.segments.iter_mut().filter_map(|(id, segment)| segment.read_responses(now).then_some(*id)).collect()
     }
 
     /// Returns what the probes in the background have found.
@@ -245,11 +282,11 @@ impl Standby {
         for (id, host) in &self.background {
             let Some(segment) = self.segments.get(&id.segment) else { continue };
             // A host that never responded may be on another network with the same subnet.
-            let has_responded = segment.heard_at(*host).is_some();
-            if has_responded && segment.silence(*host, now) >= Some(LOST_AFTER + self.patience) {
+            let record = segment.record(*host);
+            if record.heard_at.is_some() && segment.witnessed(record.unheard, now) >= Some(LOST_AFTER + self.patience) {
                 silent.lost.insert(*id);
             }
-            if segment.absence(*host, now) >= Some(DEAD_AFTER + self.patience) {
+            if segment.is_dead(*host, now) {
                 silent.dead.insert(*id);
             }
         }
@@ -284,7 +321,8 @@ impl Standby {
             // A holder has to notice that it has lost the gateway, or every neighbor.
             targets.checks_link |= self.held.contains(id);
             let round = segment.tick(now, &targets);
-            tick.probes.extend(round.probes);
+            tick.echoes.extend(round.echoes);
+            tick.resolutions.extend(round.resolutions);
             self.due = Some(self.due.map_or(round.next_at, |due| due.min(round.next_at)));
         }
         for (id, watch) in &mut self.watches {

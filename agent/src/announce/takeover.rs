@@ -5,8 +5,9 @@
 //! serve the address.
 
 use crate::announce::signature::{Fitness, NodeId, Signature};
+use crate::failover_timers::hosts::SILENT_AFTER;
 use crate::failover_timers::takeover::{
-    AGENT_SILENCE, HOST_SILENCE, OWNER_PATIENCE, SERVER_PATIENCE, SLOW_STAGGER, STAGGER, UNHEARD_SILENCE,
+    AGENT_SILENCE, OWNER_PATIENCE, SERVER_PATIENCE, SLOW_STAGGER, STAGGER, UNHEARD_SILENCE,
 };
 use crate::packet::Mac;
 use std::time::Duration;
@@ -174,7 +175,7 @@ impl Holder {
         }
 
         // A host's silence means something only if it used to respond.
-        let is_host_silent = evidence.host_heard_at.is_some() && host_silence >= HOST_SILENCE + stagger;
+        let is_host_silent = evidence.host_heard_at.is_some() && host_silence >= SILENT_AFTER + stagger;
         let is_agent_silent = unanswered >= unanswered_limit(evidence, candidate) + slow_stagger;
         if is_host_silent || is_agent_silent {
             // The servers may know a node that can serve the address.

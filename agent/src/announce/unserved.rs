@@ -24,6 +24,8 @@ pub struct Faults {
     pub blocked_only_internally: BTreeSet<String>,
     /// The Services whose endpoints on this node are all failing.
     pub failing_locally: BTreeSet<NamespacedName>,
+    /// The addresses that the address hook has failed to attach.
+    pub unattached: BTreeSet<IpAddr>,
     /// The segments on which no neighbor responds.
     pub isolated: BTreeSet<SegmentId>,
     /// The addresses that have moved so often that this node keeps them for now, unless it is isolated.
@@ -63,7 +65,9 @@ impl Faults {
         let mut served = BTreeSet::new();
         for Assigned { ip, service, assignment } in assignments.iter() {
             let name = service.to_string();
-            let is_failing = self.failing_locally.contains(service) || self.blocks(&name, assignment);
+            let is_failing = self.failing_locally.contains(service)
+                || self.unattached.contains(&ip)
+                || self.blocks(&name, assignment);
             if self.isolates(ip, assignment, interfaces) {
                 // Successors are not told: isolation ends as soon as a neighbor is heard, and so before any could be.
                 unserved.services.insert(name);

@@ -3,7 +3,7 @@
 use crate::plan::service::{Protocol, is_large, serves_dns};
 use crate::plan::{Family, NodeFacts};
 use fairlead_proto::v1::ServiceItem;
-use fairlead_proto::view::{EndpointList, NamespacedName, PersistentMap, ServiceView};
+use fairlead_proto::view::{EndpointList, NamespacedName, PersistentMap, ServiceView, is_unreachable};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -157,7 +157,7 @@ impl Targets {
                     let address = SocketAddr::new(ip, port);
                     if facts.node_ips.contains(&ip) {
                         self.local.add_to_count((protocol, address), sign);
-                    } else if endpoint.ready {
+                    } else if endpoint.ready || endpoint.backup_priority().is_some() || is_unreachable(endpoint) {
                         self.remote.entry((Family::from_ip(ip), protocol)).or_default().add_to_count(address, sign);
                     }
                 }

@@ -3,6 +3,7 @@
 use super::host::Connection;
 use super::ring::Successor;
 use crate::host::conditions::{affecting, failing, without_fix};
+use crate::plan::service::Protocol;
 use fairlead_proto::host_check::connect_to_endpoints;
 use fairlead_proto::model::annotations::allows_probes;
 use fairlead_proto::v1::{HostCondition, HostConditionState};
@@ -58,7 +59,7 @@ fn ready_tcp_ports(endpoints: &EndpointList, address: IpAddr) -> Vec<u16> {
             continue;
         }
         for port in endpoint.ports {
-            if port.protocol == "TCP"
+            if Protocol::from_kubernetes(&port.protocol) == Some(Protocol::Tcp)
                 && let Ok(number) = u16::try_from(port.port)
             {
                 ports.push(number);
@@ -150,7 +151,8 @@ mod tests {
         for (address, port, protocol, ready) in [
             ("192.0.2.1", 1, "UDP", true),
             ("192.0.2.1", 2, "TCP", false),
-            ("192.0.2.1", 3, "TCP", true),
+            // A view leaves the default protocol out.
+            ("192.0.2.1", 3, "", true),
             ("192.0.2.2", 4, "TCP", true),
             ("169.254.0.9", 5, "TCP", true),
         ] {

@@ -1,21 +1,16 @@
 //! What a node knows about one successor's host, and the probes and suspicions that follow from it. Pure.
 //!
 //! A probe is an echo request. A *watched* host is probed several times a second, and suspected if it falls silent. The
-//! other successors are only *surveyed*, to learn whether they answer at all. Times are readings of the ring's clock.
+//! other successors are only *surveyed*, to learn whether they answer at all.
 //!
 //! Invariant: a lack of echo replies is suspicious only if the host used to send them. Any other host may have a
 //! firewall, so it is suspected only if its endpoints ignore connections too.
 
-use super::ring::Echo;
-use crate::failover_timers::host_monitor::{
-    ELECTION_PERIOD, INTERVAL, LATE_REPORT_INTERVAL, OVERDUE_INTERVAL, PATIENCE, REPORT_PERIOD,
-};
-use std::collections::VecDeque;
-use std::net::IpAddr;
+use super::record::{MAX_RTT, Record, TOLERANCE};
+use crate::failover_timers::host_monitor::{ELECTION_PERIOD, LATE_REPORT_INTERVAL, REPORT_PERIOD};
+use crate::failover_timers::hosts::{DEAD_AFTER, OVERDUE_INTERVAL, SILENT_AFTER, SLOW_INTERVAL, WATCH_INTERVAL};
 use std::time::Duration;
 
-/// Interval between probes to a host that answers only connections.
-const BLOCKED_INTERVAL: Duration = Duration::from_millis(300);
 /// Interval between probes to a host that has never responded, or not for [`REPORT_PERIOD`].
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for a host that comes after [`NEAR`] others. Only in a large outage is it watched at all.
@@ -25,11 +20,7 @@ const NEAR: usize = 8;
 /// Interval between probes to a host that is not watched. They show whether its silence would mean anything.
 const SURVEY_INTERVAL: Duration = Duration::from_secs(120);
 /// Number of such probes in a row that must go unanswered before that is no longer assumed.
-const SURVEY_ATTEMPTS: usize = 3;
-/// The longest round-trip time that is allowed for. It stands in for one that is not known.
-const MAX_RTT: Duration = Duration::from_secs(1);
-/// Maximum number of unanswered probes that are remembered per host. They must cover the longest timeout.
-const MAX_IN_FLIGHT: usize = 64;
+const SURVEY_ATTEMPTS: u32 = 3;
 /// Interval between repetitions during [`ELECTION_PERIOD`], so that a new leader soon hears of the suspicion.
 const ELECTION_REPORT_INTERVAL: Duration = Duration::from_millis(200);
 /// A silence that ends within this time was a false alarm.
@@ -39,15 +30,12 @@ const BRIEF_SILENCE: Duration = Duration::from_millis(1_500);
 const MAX_FALSE_ALARMS: u32 = 3;
 /// False alarms are forgotten after this long without one.
 const FALSE_ALARM_MEMORY: Duration = Duration::from_secs(60);
-/// Pause between connections to a host that answers them but no echo requests.
+/// Pause between connections to a host that answers no echo requests. It is also how long the host must answer those
+/// before they no longer count as blocked.
 const CONNECT_INTERVAL: Duration = Duration::from_secs(2);
-/// Pause between connections to a host that answers nothing.
-const SILENT_CONNECT_INTERVAL: Duration = Duration::from_secs(3);
 /// Pause between connections to a host's endpoints. A firewall that limits new connections has forgotten the last one
 /// by then. It is doubled after silence, for which two SYNs were sent.
 const ENDPOINTS_INTERVAL: Duration = Duration::from_secs(31);
-/// How long a host must answer echo requests before they no longer count as blocked.
-const UNBLOCK_TIME: Duration = Duration::from_secs(3);
 
 /// What a connection to a host goes to.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -93,13 +81,6 @@ enum State {
     Silent { since: Duration },
 }
 
-/// An echo request that has not been answered.
-#[derive(Clone, Copy)]
-struct Probe {
-    sequence: u16,
-    sent_at: Duration,
-}
-
 /// A suspicion that is being repeated, or has been.
 #[derive(Clone, Copy)]
 struct Report {
@@ -112,11 +93,12 @@ struct Report {
 pub(super) struct Host {
     state: State,
     is_watched: bool,
-    /// The probes after the last one that was answered, oldest first.
-    in_flight: VecDeque<Probe>,
-    last_probe_at: Option<Duration>,
-    /// An upper bound of the round-trip time, or zero before the first reply.
-    rtt: Duration,
+    /// Its entry in the table, as of this tick.
+    record: Record,
+    /// Whether its silence has proved it dead.
+    is_dead: bool,
+    /// Whether the leader has found it alive during this silence.
+    is_refuted: bool,
     /// The number of false alarms in quick succession, as of `last_false_alarm_at`.
     false_alarms: u32,
     last_false_alarm_at: Duration,
@@ -124,6 +106,8 @@ pub(super) struct Host {
     report: Option<Report>,
     /// The last conclusive result of a connection since the last echo reply.
     connection: Option<Connection>,
+    /// The latest time at which that was an answer.
+    answered_at: Option<Duration>,
     /// Whether the result of a connection is awaited.
     is_connecting: bool,
     next_connection_at: Duration,
@@ -136,6 +120,11 @@ pub(super) struct Host {
 }
 
 impl Host {
+    /// Creates a host that an earlier run of the agent has heard from.
+    pub(super) fn remembered() -> Self {
+        Self { state: State::Surveyed, ..Self::default() }
+    }
+
     pub(super) fn is_watched(&self) -> bool {
         self.is_watched
     }
@@ -147,12 +136,48 @@ impl Host {
 
     /// Returns whether it responds, and no reply is overdue.
     pub(super) fn is_on_time(&self, now: Duration) -> bool {
-        self.is_responding() && self.waited(now) < self.rtt
+        self.is_responding() && !self.is_overdue_by(Duration::ZERO, now)
     }
 
     /// Returns whether it counts as responding, but has left two probes in a row unanswered.
     pub(super) fn is_fading(&self, now: Duration) -> bool {
-        self.is_responding() && self.waited(now) >= self.rtt + OVERDUE_INTERVAL
+        self.is_responding() && self.is_overdue_by(OVERDUE_INTERVAL, now)
+    }
+
+    fn is_overdue_by(&self, margin: Duration, now: Duration) -> bool {
+        self.waited(now) + TOLERANCE >= self.rtt() + margin
+    }
+
+    /// Returns whether this node's traffic should avoid it: it has been silent for `patience`, and nothing suggests a
+    /// firewall. The leader's word counts only while `has_server`, since nobody would take it back otherwise.
+    pub(super) fn is_avoided(&self, now: Duration, patience: Duration, has_server: bool) -> bool {
+        let is_silent = match self.state {
+            State::Silent { since } => now >= since + patience,
+            _ => self.report.is_some_and(|report| now >= report.first_sent_at + patience),
+        };
+        let seems_alive = self.answers_connections() || (self.is_refuted && has_server);
+        is_silent && !seems_alive
+    }
+
+    pub(super) fn is_dead(&self) -> bool {
+        self.is_dead
+    }
+
+    /// Records that the leader has found it alive.
+    pub(super) fn refute(&mut self) {
+        self.is_refuted = self.report.is_some();
+    }
+
+    /// Starts the repetitions of its suspicion anew, because no server may have heard them.
+    pub(super) fn report_again(&mut self, now: Duration) {
+        if let Some(report) = self.report.as_mut().filter(|_| !self.is_refuted) {
+            report.first_sent_at = now;
+        }
+    }
+
+    /// Returns whether the next run of the agent should expect echo replies from it.
+    pub(super) fn is_worth_remembering(&self) -> bool {
+        self.state != State::Unknown && !self.is_blocked && !self.is_refuted
     }
 
     /// Returns whether it used to respond and no longer does.
@@ -162,7 +187,7 @@ impl Host {
 
     /// Returns whether it fell silent so recently that a host which died with it may not have done so yet.
     pub(super) fn has_just_failed(&self, now: Duration) -> bool {
-        matches!(self.state, State::Silent { since } if now - since < INTERVAL + PATIENCE)
+        matches!(self.state, State::Silent { since } if now - since < SILENT_AFTER)
     }
 
     /// Returns whether it is known to be up, by echo replies or by connections.
@@ -175,7 +200,7 @@ impl Host {
         match self.state {
             // If no reply comes, it falls silent.
             State::Surveyed => true,
-            State::Unknown => self.waited(now) < INTERVAL + PATIENCE,
+            State::Unknown => self.waited(now) < SILENT_AFTER,
             State::Responding { .. } | State::Silent { .. } => false,
         }
     }
@@ -197,7 +222,17 @@ impl Host {
 
     /// Returns an upper bound of the round-trip time before the silence.
     pub(super) fn rtt(&self) -> Duration {
-        self.rtt.max(INTERVAL)
+        self.record.rtt()
+    }
+
+    /// Returns the round-trip time for a suspicion, or zero if this run of the agent has measured none.
+    pub(super) fn measured_rtt(&self) -> Duration {
+        if self.record.echoed_at.is_some() { self.rtt() } else { Duration::ZERO }
+    }
+
+    /// Returns for how long it may leave probes unanswered. A distant host gets longer.
+    fn silence_limit(&self) -> Duration {
+        SILENT_AFTER + (self.rtt() - WATCH_INTERVAL)
     }
 
     /// Returns whether it is taken to answer echo requests, so that a lack of replies means something.
@@ -211,51 +246,49 @@ impl Host {
 
     /// Returns the age of the oldest unanswered probe, or zero if there is none.
     fn waited(&self, now: Duration) -> Duration {
-        match self.in_flight.front() {
-            Some(oldest) => now - oldest.sent_at,
-            None => Duration::ZERO,
-        }
+        self.record.without_echo.length(now)
     }
 
-    /// Starts or stops watching. Only the knowledge that it answers echo requests, and how fast, outlasts that,
-    /// along with the pause of its endpoints.
+    /// Starts or stops watching. Only the knowledge that it answers echo requests outlasts that, along with the pause of
+    /// its endpoints.
     pub(super) fn set_watched(&mut self, is_watched: bool) {
         if self.is_watched == is_watched {
             return;
         }
-        let mut fresh =
-            Self { is_watched, rtt: self.rtt, next_endpoints_at: self.next_endpoints_at, ..Self::default() };
-        if self.is_expected_to_reply() {
-            fresh.state = State::Surveyed;
-            // Its last probe counts as a survey. In all other cases, a probe is due at once.
-            if !is_watched {
-                fresh.last_probe_at = self.last_probe_at;
-            }
-        }
-        *self = fresh;
+        let state = if self.is_expected_to_reply() { State::Surveyed } else { State::Unknown };
+        let Self { record, next_endpoints_at, .. } = *self;
+        *self = Self { state, is_watched, record, next_endpoints_at, ..Self::default() };
     }
 
-    /// Takes the replies from `address`. Returns whether one of them ends a suspicion.
-    pub(super) fn receive(&mut self, replies: &[Echo], address: IpAddr, now: Duration) -> bool {
-        let is_answered = |probe: &Probe| replies.contains(&Echo { address, sequence: probe.sequence });
-        let Some(newest) = self.in_flight.iter().rposition(is_answered) else { return false };
-
-        if self.was_briefly_silent(now) {
+    /// Takes its entry in the table. Returns whether a reply has ended a suspicion.
+    pub(super) fn observe(&mut self, record: Record, now: Duration, patience: Duration) -> bool {
+        let has_replied = record.echoed_at > self.record.echoed_at;
+        if has_replied && self.was_briefly_silent(now) {
             self.false_alarms = self.recent_false_alarms(now).saturating_add(1);
             self.last_false_alarm_at = now;
         }
-
-        // The estimate rises at once and falls slowly, which allows for jitter.
-        let sample = now - self.in_flight[newest].sent_at;
-        let decayed = self.rtt * 7 / 8;
-        self.rtt = sample.max(decayed).clamp(INTERVAL, MAX_RTT);
-        // Older probes may have been lost, but that says nothing once a later one is answered.
-        self.in_flight.drain(..=newest);
+        self.record = record;
+        if !has_replied {
+            // A host that answers only connections is silent from its last answer on.
+            let has_answered_lately = self.answered_at.is_some_and(|at| now < at + DEAD_AFTER + patience);
+            let is_proven = self.is_dead || record.without_echo.proves_death(now, patience);
+            self.is_dead = is_proven && !has_answered_lately && !self.is_refuted;
+            if self.answers_connections() {
+                self.answered_at = Some(now);
+            }
+            // It may have got a firewall since the last survey. A reply makes it `Surveyed` again.
+            if !self.is_watched && record.without_echo.probes >= SURVEY_ATTEMPTS {
+                self.state = State::Unknown;
+            }
+            return false;
+        }
+        self.is_dead = false;
+        self.is_refuted = false;
 
         if !self.is_watched {
             self.state = State::Surveyed;
         } else if let State::Responding { since } = self.state {
-            if now - since >= UNBLOCK_TIME {
+            if now - since >= CONNECT_INTERVAL {
                 self.is_blocked = false;
             }
         } else {
@@ -273,9 +306,9 @@ impl Host {
     /// Returns whether a reply that arrives now ends a false alarm. A silence that was tolerated counts too, so that
     /// the tolerance lasts as long as its cause.
     fn was_briefly_silent(&self, now: Duration) -> bool {
-        let has_responded_while_watched = self.is_responding() || self.is_silent();
         let waited = self.waited(now);
-        has_responded_while_watched && waited > self.rtt + PATIENCE && waited < BRIEF_SILENCE
+        let was_tolerated = self.is_responding() && waited > self.silence_limit() + TOLERANCE;
+        (self.is_silent() || was_tolerated) && waited < BRIEF_SILENCE
     }
 
     fn recent_false_alarms(&self, now: Duration) -> u32 {
@@ -288,8 +321,8 @@ impl Host {
     pub(super) fn suspect(&mut self, now: Duration, spacing: Duration) -> Option<DueReport> {
         let waited = self.waited(now);
         let is_unreliable = self.recent_false_alarms(now) >= MAX_FALSE_ALARMS;
-        let patience = if is_unreliable { BRIEF_SILENCE } else { PATIENCE };
-        let has_fallen_silent = self.is_expected_to_reply() && waited >= self.rtt + patience;
+        let limit = if is_unreliable { self.rtt() + BRIEF_SILENCE } else { self.silence_limit() };
+        let has_fallen_silent = self.is_expected_to_reply() && self.record.without_echo.counts() && waited >= limit;
         if has_fallen_silent {
             self.state = State::Silent { since: now };
         }
@@ -377,10 +410,11 @@ impl Host {
                 // This is a new silence. The report from when the echo replies stopped would keep it from being raised.
                 if was_up {
                     self.report = None;
+                    self.is_refuted = false;
                 }
                 self.is_blocked = false;
                 self.connection = Some(result);
-                self.next_connection_at = now + SILENT_CONNECT_INTERVAL;
+                self.next_connection_at = now + CONNECT_INTERVAL;
             }
         }
     }
@@ -403,16 +437,16 @@ impl Host {
     pub(super) fn interval(&self, now: Duration, position: usize) -> Duration {
         if !self.is_watched {
             // An unanswered survey is repeated soon, since it may just have been lost.
-            let is_repeating = (1..SURVEY_ATTEMPTS).contains(&self.in_flight.len());
+            let is_repeating = (1..SURVEY_ATTEMPTS).contains(&self.record.without_echo.probes);
             return if is_repeating { RETRY_INTERVAL } else { SURVEY_INTERVAL };
         }
         let waited = self.waited(now);
         if self.is_expected_to_reply() {
-            let is_overdue = waited >= self.rtt && waited < self.rtt + PATIENCE;
-            return if is_overdue { OVERDUE_INTERVAL } else { INTERVAL };
+            let is_overdue = self.is_overdue_by(Duration::ZERO, now) && waited < self.silence_limit();
+            return if is_overdue { OVERDUE_INTERVAL } else { WATCH_INTERVAL };
         }
         if self.answers_connections() {
-            return BLOCKED_INTERVAL;
+            return SLOW_INTERVAL;
         }
         // A reply would end the repetitions of a suspicion, or be the first from a distant host.
         let is_reply_urgent = match self.state {
@@ -420,31 +454,11 @@ impl Host {
             _ => waited < MAX_RTT,
         };
         if is_reply_urgent {
-            INTERVAL
+            WATCH_INTERVAL
         } else if position < NEAR {
             RETRY_INTERVAL
         } else {
             FAR_RETRY_INTERVAL
-        }
-    }
-
-    pub(super) fn is_probe_due(&self, now: Duration, interval: Duration) -> bool {
-        match self.last_probe_at {
-            Some(last) => now - last >= interval,
-            None => true,
-        }
-    }
-
-    /// Records that an echo request is being sent.
-    pub(super) fn record_probe(&mut self, sequence: u16, now: Duration) {
-        if self.in_flight.len() == MAX_IN_FLIGHT {
-            self.in_flight.pop_front();
-        }
-        self.in_flight.push_back(Probe { sequence, sent_at: now });
-        self.last_probe_at = Some(now);
-        // It may have got a firewall since the last survey. A reply to this probe makes it `Surveyed` again.
-        if !self.is_watched && self.in_flight.len() >= SURVEY_ATTEMPTS {
-            self.state = State::Unknown;
         }
     }
 }

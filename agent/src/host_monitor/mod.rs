@@ -1,35 +1,44 @@
-//! Notices within a fraction of a second that another node's host has died.
+//! Keeps the node's `table` of hosts, and decides which of them are silent or dead.
 //!
-//! `ring` decides which hosts to ping over `icmp`. Their kernels reply, so a stopped or overloaded agent looks alive.
-//! `host` holds what is known about each, and `blocked` recognizes those that are up but drop echo requests.
-//! [`check_host`] gives the leader this node's opinion of a suspected host.
+//! The `pinger` fills a `record` for each host. Kernels reply, so a stopped or overloaded agent looks alive. `ring`
+//! chooses the hosts that every node watches, with one `host` each, and `named` adds those that the servers name.
+//! `blocked` recognizes hosts that are up but drop echo requests, and [`check_host`] gives the leader this node's opinion.
 //!
-//! Invariant: a suspicion removes nothing. Only the leader's check can, so a node whose own link is down does no harm.
+//! Invariant: a verdict affects only this node's own traffic. Only the leader's check removes endpoints everywhere, so a
+//! node whose own link is down does no harm.
 
 mod blocked;
 mod check;
 mod host;
+mod memory;
+mod named;
 mod own_link;
+mod pinger;
+pub(crate) mod record;
 pub(crate) mod ring;
-mod server_ping;
 #[cfg(test)]
 mod simulation;
+mod table;
 
-pub(crate) use crate::echo::EchoSockets;
 pub use check::check_host;
-pub(crate) use ring::Echo;
-pub(crate) use server_ping::ServerPing;
+pub(crate) use pinger::Pinger;
+pub(crate) use table::{HostKey, HostTable, Verdicts};
 
+use crate::echo::EchoSockets;
+use crate::failover_timers::hosts::WATCH_INTERVAL;
 use crate::host::conditions::{Reporter, is_examined};
 use crate::server_link::ServerLink;
-use crate::timer::{Timer, next_beat};
+use crate::timer::{EPOCH, Timer, next_beat};
 use crate::view::shared::SharedView;
 use crate::view::subscription::Interest;
 use fairlead_proto::tasks::Tasks;
 use host::{Connection, Target};
+use memory::Memory;
+use named::NamedHosts;
 use ring::{Ring, Successor, Tick};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::watch;
@@ -47,33 +56,46 @@ pub fn start(
     tasks: &mut Tasks,
     cancel: &CancellationToken,
 ) -> Option<SilentHosts> {
-    start_with_conditions(node_name, shared, link, Reporter::default(), tasks, cancel)
+    let options = Options { conditions: Reporter::default(), state_dir: None, sends_probes: true };
+    start_with(node_name, shared, link, options, tasks, cancel)
 }
 
-/// Like [`start`], and reports blocked echo requests to `conditions`.
-pub(crate) fn start_with_conditions(
+/// The monitor's inputs besides those of the released [`start`].
+pub(crate) struct Options {
+    /// Where blocked echo requests are reported.
+    pub conditions: Reporter,
+    pub state_dir: Option<PathBuf>,
+    /// Without probes, the verdicts follow only the servers.
+    pub sends_probes: bool,
+}
+
+/// Like [`start`], with options.
+pub(crate) fn start_with(
     node_name: String,
     shared: Arc<SharedView>,
     link: ServerLink,
-    conditions: Reporter,
+    mut options: Options,
     tasks: &mut Tasks,
     cancel: &CancellationToken,
 ) -> Option<SilentHosts> {
-    if let Err(error) = EchoSockets::check_permission() {
+    if options.sends_probes
+        && let Err(error) = EchoSockets::check_permission()
+    {
         tracing::warn!(
             %error,
             "host monitoring is off because the agent cannot open an ICMP socket; a failure of this host is detected \
              only when its lease expires. Grant CAP_NET_RAW, or set --host-monitor off"
         );
-        return None;
+        options.sends_probes = false;
     }
-    let (silent, receiver) = watch::channel(BTreeSet::new());
-    let monitor = Monitor { node_name, shared, link, conditions, silent };
+    let silent = watch::Sender::default();
+    let receiver = options.sends_probes.then(|| silent.subscribe());
+    let monitor = Monitor { node_name, shared, link, options, silent };
     let cancel = cancel.clone();
     tasks.spawn_infallible("host monitor", async move {
         cancel.run_until_cancelled(monitor.run()).await;
     });
-    Some(receiver)
+    receiver
 }
 
 /// Does the IO for a [`Ring`].
@@ -82,7 +104,7 @@ struct Monitor {
     shared: Arc<SharedView>,
     /// Carries suspicions to the servers.
     link: ServerLink,
-    conditions: Reporter,
+    options: Options,
     /// The sender of [`SilentHosts`].
     silent: watch::Sender<BTreeSet<IpAddr>>,
 }
@@ -96,11 +118,16 @@ struct FinishedConnection {
 impl Monitor {
     /// Ticks the ring for ever. Nothing but the timer wakes the loop, so each tick collects what has happened since.
     async fn run(self) {
-        let mut ring = Ring::default();
-        let mut sockets = EchoSockets::new();
+        let mut memory = match &self.options.state_dir {
+            Some(state_dir) => Some(Memory::load(state_dir).await),
+            None => None,
+        };
+        let mut ring = Ring::new(self.shared.hosts().clone());
+        ring.remembered = memory.as_ref().map(|memory| memory.addresses.clone()).unwrap_or_default();
+        let mut named = NamedHosts::default();
         let mut connections: JoinSet<FinishedConnection> = JoinSet::new();
         let nodes = self.shared.follow(Interest::Nodes);
-        let host_report = self.conditions.subscribe();
+        let host_report = self.options.conditions.subscribe();
         let mut published_condition = None;
         let mut timer = Timer::new();
         let monitored_hosts = metrics::gauge!("fairlead_agent_monitored_hosts");
@@ -108,7 +135,7 @@ impl Monitor {
         metrics::counter!("fairlead_agent_host_suspicions_total").increment(0);
         loop {
             nodes.take(|view, changes| {
-                if changes.all || changes.nodes {
+                if self.options.sends_probes && (changes.all || changes.nodes) {
                     ring.set_successors(ring::successors(&view.nodes, &self.node_name));
                     ring.set_witnesses(ring::witnesses(&view.nodes, &self.node_name));
                 }
@@ -117,45 +144,65 @@ impl Monitor {
             while let Some(Ok(finished)) = connections.try_join_next() {
                 ring.finish_connection(&finished.successor, finished.result);
             }
-            let replies = sockets.receive();
-            let tick = ring.tick(&replies);
-
-            for &probe in &tick.probes {
-                // A host that cannot be sent to is as useless to this node as one that does not reply.
-                let _ = sockets.send(probe);
+            let tick = self.tick(&mut ring, &mut named);
+            if let Some(memory) = &mut memory {
+                memory.save(ring.expected_to_reply());
             }
-            self.publish_silent(ring.silent_addresses());
             self.report(&tick);
             for (successor, target) in tick.connections {
                 connections.spawn(self.connect(successor, target));
             }
 
             let condition = blocked::condition(&ring.blocked());
-            let has_changed = published_condition.as_ref() != Some(&condition);
+            let has_changed = self.options.sends_probes && published_condition.as_ref() != Some(&condition);
             // A report with only this condition would replace the last run's before the host has been examined.
             if has_changed && is_examined(&host_report.borrow()) {
-                self.conditions.set_conditions(vec![condition.clone()]);
+                self.options.conditions.set_conditions(vec![condition.clone()]);
                 published_condition = Some(condition);
             }
             let responding = u32::try_from(ring.responding()).unwrap_or(u32::MAX);
             monitored_hosts.set(responding);
 
-            // The next tick is on the agent's common beat, at least half a delay away. The ring's clock is right on
-            // average, because no beat is used twice.
+            // The next tick is on the agent's common beat, at least half a delay away.
             let delay = if ring.is_calm() { crate::overload::stretch(tick.delay) } else { tick.delay };
             timer.sleep_until(next_beat(Instant::now() + delay / 2, delay)).await;
         }
     }
 
-    /// Updates [`SilentHosts`], and wakes its receivers only if it changes.
-    fn publish_silent(&self, addresses: BTreeSet<IpAddr>) {
-        self.silent.send_if_modified(|published| {
-            if *published == addresses {
-                return false;
-            }
-            *published = addresses;
-            true
-        });
+    /// Takes the replies and the servers' word, sends the probes that are due, and publishes the verdicts.
+    fn tick(&self, ring: &mut Ring, named: &mut NamedHosts) -> Tick {
+        let table = self.shared.hosts();
+        self.shared.pinger.receive();
+        let now = EPOCH.elapsed();
+        let (server, mut unreachable, refuted) = {
+            let mut word = table.servers_word();
+            (word.server, word.unreachable.clone(), std::mem::take(&mut word.refuted))
+        };
+        // A host that returns gets the view in which it is unreachable.
+        unreachable.remove(&self.node_name);
+        named.set_unreachable(unreachable, |node| self.address_to_ping(node), now);
+        ring.follow_servers(*self.link.connected().borrow(), &refuted, now);
+        ring.overload_factor = crate::overload::factor();
+        ring.patience = self.shared.patience();
+
+        let mut tick = ring.tick(now);
+        tick.probes.extend(named.tick(table, server, now));
+        if server.is_some() {
+            tick.delay = tick.delay.min(WATCH_INTERVAL);
+        }
+        self.shared.pinger.send(&tick.probes);
+
+        let mut verdicts = ring.verdicts();
+        verdicts.dead.extend(named.dead(table, now));
+        table.publish(verdicts);
+        let addresses = &ring.silent_addresses() | &named.silent_servers;
+        self.silent.send_if_modified(|published| std::mem::replace(published, addresses) != *published);
+        tick
+    }
+
+    fn address_to_ping(&self, node: &str) -> Option<IpAddr> {
+        let address = self.shared.with_view(|view| view.nodes.get(node)?.addresses.first()?.parse().ok());
+        address.filter(|_| self.options.sends_probes)
     }
 
     /// Returns a future that connects to the host of `successor`.

@@ -1,10 +1,12 @@
-//! Tells a run of dead hosts from a failure of this node's own link. Pure; times are readings of the ring's clock.
+//! Tells a run of dead hosts from a failure of this node's own link. Pure.
 //!
 //! A node that hears nobody is more likely to be cut off than to have outlived all others. It therefore pings
 //! *witnesses* elsewhere in the ring, and suspects no further hosts until it gets a reply.
 
 use super::host::RETRY_INTERVAL;
-use crate::failover_timers::host_monitor::{INTERVAL, PATIENCE, REPORT_PERIOD};
+use super::table::HostTable;
+use crate::failover_timers::host_monitor::REPORT_PERIOD;
+use crate::failover_timers::hosts::SILENT_AFTER;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -16,13 +18,24 @@ pub(super) struct OwnLink {
     /// When any host last replied. `None` if echo replies are not to be expected.
     heard_at: Option<Duration>,
     pinged_at: Duration,
+    /// The latest reply that has been read from the table.
+    read_until: Option<Duration>,
 }
 
 impl OwnLink {
-    pub(super) fn record_reply(&mut self, from: IpAddr, now: Duration) {
-        self.heard_at = Some(now);
-        if let Some(position) = self.witnesses.iter().position(|witness| *witness == from) {
-            self.turn = position;
+    /// Takes note of new replies from the witnesses and the `watched` hosts.
+    pub(super) fn read_replies(&mut self, table: &HostTable, watched: impl Iterator<Item = IpAddr>) {
+        let already_read = self.read_until;
+        for address in watched.chain(self.witnesses.iter().copied()) {
+            let echoed_at = table.get(address).echoed_at;
+            if echoed_at <= already_read {
+                continue;
+            }
+            self.read_until = self.read_until.max(echoed_at);
+            self.heard_at = self.read_until;
+            if let Some(position) = self.witnesses.iter().position(|witness| *witness == address) {
+                self.turn = position;
+            }
         }
     }
 
@@ -32,7 +45,7 @@ impl OwnLink {
     }
 
     pub(super) fn is_in_doubt(&self, now: Duration) -> bool {
-        !self.witnesses.is_empty() && self.heard_at.is_some_and(|at| now >= at + INTERVAL + PATIENCE)
+        !self.witnesses.is_empty() && self.heard_at.is_some_and(|at| now >= at + SILENT_AFTER)
     }
 
     /// Returns the witness to ping now, if one is due. Call it while no watched host replies on time.

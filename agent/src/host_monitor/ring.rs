@@ -4,13 +4,14 @@
 //! the same number of probes in a cluster of any size. Neighbours in the ring often share a rack, so when several in a
 //! row fail, it probes many more at once. A slow survey of those has shown which of them answer echo requests.
 //!
-//! Invariant: the clock advances only by the delays that [`Ring::tick`] asks for. However long the agent is stalled, a
-//! host is suspected only after several probes to it have gone unanswered.
+//! A node that has lost its servers cannot learn of the other hosts from them, so it watches all of its successors.
 
 use super::host::{Connection, DueReport, Host, RETRY_INTERVAL, Target};
 use super::own_link::OwnLink;
-pub use crate::echo::Echo;
-use crate::failover_timers::host_monitor::{INTERVAL, REPORT_SPACING};
+use super::table::{HostTable, Verdicts};
+use crate::echo::Echo;
+use crate::failover_timers::host_monitor::{ELECTION_PERIOD, REPORT_SPACING};
+use crate::failover_timers::hosts::{OVERDUE_INTERVAL, SLOW_INTERVAL, WATCH_INTERVAL};
 use fairlead_proto::v1::NodeItem;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -23,10 +24,9 @@ const WATCHED: usize = 2;
 const MAX_SUCCESSORS: usize = crate::server_link::MAX_SUSPICIONS;
 /// After a run of at least [`WATCHED`] failed hosts, this many times as many are probed at once.
 const LOOKAHEAD: usize = 6;
-/// Interval between probes to the nearest successor, while its replies are on time.
+/// Interval between probes to the nearest successor, while its replies are on time. The second, which the nearest
+/// watches too, gets [`SLOW_INTERVAL`] until a reply of either is late.
 const CALM_INTERVAL: Duration = Duration::from_millis(200);
-/// The same for the second, which the nearest watches too. It gets the full rate as soon as a reply of either is late.
-const CALM_SECOND_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of hosts that a node pings in turn while it hears none of those that it watches.
 const MAX_WITNESSES: usize = 8;
 /// Maximum number of hosts that are being connected to.
@@ -99,10 +99,17 @@ pub struct Tick {
 pub struct Ring {
     /// The successors, nearest first.
     entries: Vec<Entry>,
-    /// The ring's clock: the sum of the delays of all ticks.
+    table: HostTable,
+    /// The time of the last tick.
     now: Duration,
-    /// The sequence number of the last probe to any host.
-    sequence: u16,
+    /// The hosts that an earlier run of the agent has heard from, until the successors are set.
+    pub(super) remembered: BTreeSet<IpAddr>,
+    /// How much longer than by default a host may be silent.
+    pub(super) patience: Duration,
+    /// How many times longer than usual the routine intervals are.
+    pub(super) overload_factor: u32,
+    /// Since when the agent has had no stream to a server.
+    disconnected_since: Option<Duration>,
     own_link: OwnLink,
     /// Whether every watched host was replying on time at the last tick.
     is_calm: bool,
@@ -115,12 +122,18 @@ struct Entry {
 }
 
 impl Ring {
+    pub(super) fn new(table: HostTable) -> Self {
+        Self { table, overload_factor: 1, ..Self::default() }
+    }
+
     /// Replaces the successors. Those whose addresses are unchanged keep their state.
     pub fn set_successors(&mut self, successors: Vec<Successor>) {
         let mut old = std::mem::take(&mut self.entries);
+        let remembered = std::mem::take(&mut self.remembered);
         for successor in successors {
             let entry = match old.iter().position(|entry| entry.successor == successor) {
                 Some(position) => old.swap_remove(position),
+                None if remembered.contains(&successor.primary) => Entry { successor, host: Host::remembered() },
                 None => Entry { successor, host: Host::default() },
             };
             self.entries.push(entry);
@@ -131,36 +144,56 @@ impl Ring {
         self.own_link.witnesses = witnesses;
     }
 
-    /// Takes the replies that have arrived since the last tick, and returns what to do.
-    pub fn tick(&mut self, replies: &[Echo]) -> Tick {
-        let now = self.now;
-        let longest_delay = if self.entries.is_empty() { RETRY_INTERVAL } else { INTERVAL };
+    /// Records whether the agent has a stream to a server, and the suspicions that the leader has `refuted`.
+    pub(super) fn follow_servers(&mut self, is_connected: bool, refuted: &BTreeSet<String>, now: Duration) {
+        let has_reconnected = is_connected && self.is_without_servers();
+        self.disconnected_since = if is_connected { None } else { self.disconnected_since.or(Some(now)) };
+        for Entry { successor, host } in &mut self.entries {
+            if refuted.contains(&successor.name) {
+                host.refute();
+            }
+            if has_reconnected {
+                host.report_again(now);
+            }
+        }
+    }
+
+    /// Returns whether the agent has been disconnected for longer than the servers need to replace a leader.
+    fn is_without_servers(&self) -> bool {
+        self.disconnected_since.is_some_and(|since| self.now >= since + ELECTION_PERIOD)
+    }
+
+    /// Reads the table, and returns what to do.
+    pub fn tick(&mut self, now: Duration) -> Tick {
+        self.now = now;
+        let longest_delay = if self.entries.is_empty() { RETRY_INTERVAL } else { WATCH_INTERVAL };
         let mut tick = Tick { delay: longest_delay, ..Tick::default() };
 
         // All suspicions share the server's rate limit, so the more there are, the more rarely each is repeated.
         let reported = self.count(|host| host.is_reported(now));
         let spacing = REPORT_SPACING * u32::try_from(reported).unwrap_or(u32::MAX);
         let mut connecting = self.count(Host::is_connecting);
-        for reply in replies {
-            self.own_link.record_reply(reply.address, now);
-        }
+        let watched = self.entries.iter().filter(|entry| entry.host.is_watched());
+        self.own_link.read_replies(&self.table, watched.map(|entry| entry.successor.primary));
+        let watches_all = self.is_without_servers();
         let mut range = WatchedRange { doubts_own_link: self.own_link.is_in_doubt(now), ..WatchedRange::default() };
         let mut has_surveyed = false;
         self.is_calm = true;
 
         for (position, Entry { successor, host }) in self.entries.iter_mut().enumerate() {
-            let has_recovered = host.receive(replies, successor.primary, now);
+            let has_recovered = host.observe(self.table.get(successor.primary), now, self.patience);
             if has_recovered {
                 tick.recovered.push(successor.name.clone());
             }
 
-            let is_watched = range.includes(host);
+            let is_in_range = range.includes(host);
+            let is_watched = is_in_range || (watches_all && (host.is_watched() || !range.doubts_own_link));
             host.set_watched(is_watched);
             if is_watched {
                 if let Some(report) = host.suspect(now, spacing) {
                     let node = successor.name.clone();
                     let is_new = report == DueReport::First;
-                    tick.suspicions.push(Suspicion { node, rtt: host.rtt(), is_new });
+                    tick.suspicions.push(Suspicion { node, rtt: host.measured_rtt(), is_new });
                 }
                 let is_close = position < WATCHED;
                 if connecting < MAX_CONNECTIONS
@@ -174,32 +207,25 @@ impl Ring {
 
             self.is_calm &= !is_watched || host.is_on_time(now);
             let interval = match position {
-                0 if self.is_calm && is_watched => CALM_INTERVAL,
-                1 if self.is_calm && is_watched => CALM_SECOND_INTERVAL,
+                0 if self.is_calm && is_watched => CALM_INTERVAL * self.overload_factor,
+                1 if self.is_calm && is_watched => SLOW_INTERVAL * self.overload_factor,
+                _ if !is_in_range && host.is_on_time(now) => RETRY_INTERVAL * self.overload_factor,
                 _ => host.interval(now, position),
             };
             tick.delay = tick.delay.min(interval);
-            if !host.is_probe_due(now, interval) {
-                continue;
+            // One survey per tick, because each may need a neighbour lookup, which is a broadcast.
+            if (is_watched || !has_surveyed)
+                && let Some(probe) = self.table.probe(successor.primary, interval, now)
+            {
+                has_surveyed |= !is_watched;
+                tick.probes.push(probe);
             }
-            if !is_watched {
-                // One survey per tick, because each may need a neighbour lookup, which is a broadcast.
-                if has_surveyed {
-                    continue;
-                }
-                has_surveyed = true;
-            }
-            self.sequence = self.sequence.wrapping_add(1);
-            host.record_probe(self.sequence, now);
-            tick.probes.push(Echo { address: successor.primary, sequence: self.sequence });
         }
         if self.count(|host| host.is_on_time(now)) == 0
             && let Some(address) = self.own_link.next_witness(now)
         {
-            self.sequence = self.sequence.wrapping_add(1);
-            tick.probes.push(Echo { address, sequence: self.sequence });
+            tick.probes.extend(self.table.probe(address, OVERDUE_INTERVAL, now));
         }
-        self.now += tick.delay;
         tick
     }
 
@@ -239,6 +265,27 @@ impl Ring {
             }
         }
         addresses
+    }
+
+    /// Returns the verdicts on the watched hosts.
+    pub(super) fn verdicts(&self) -> Verdicts {
+        // This node counts too. With fewer, the servers are probably at work on the other side of a partition.
+        let hears_half = 2 * (1 + self.count(Host::is_up)) > self.entries.len();
+        let is_without_servers = self.disconnected_since.is_some() && hears_half;
+        let mut verdicts = Verdicts { is_without_servers, ..Verdicts::default() };
+        for Entry { successor, host } in &self.entries {
+            if host.is_avoided(self.now, self.patience, !self.is_without_servers()) {
+                verdicts.silent.insert(successor.name.clone());
+                verdicts.dead.extend(host.is_dead().then(|| successor.name.clone()));
+            }
+        }
+        verdicts
+    }
+
+    /// Returns the hosts from which the next run of the agent should expect echo replies.
+    pub(super) fn expected_to_reply(&self) -> BTreeSet<IpAddr> {
+        let entries = self.entries.iter().filter(|entry| entry.host.is_worth_remembering());
+        entries.map(|entry| entry.successor.primary).chain(self.remembered.iter().copied()).collect()
     }
 
     /// Returns the number of watched hosts that respond.
@@ -343,7 +390,7 @@ mod tests {
 
     impl Network {
         fn new(count: u16) -> Self {
-            let mut ring = Ring::default();
+            let mut ring = Ring::new(HostTable::default());
             ring.set_successors(successors(&nodes(count), "n000"));
             Self { ring, replies: Vec::new() }
         }
@@ -354,7 +401,9 @@ mod tests {
             while self.ring.now < started + duration {
                 let now = self.ring.now;
                 let arrived = self.replies.extract_if(.., |(arrival, _)| *arrival < now);
-                let tick = self.ring.tick(&arrived.map(|(_, echo)| echo).collect::<Vec<_>>());
+                arrived.for_each(|(_, reply)| self.ring.table.receive(reply, now));
+                let tick = self.ring.tick(now);
+                self.ring.now += tick.delay;
                 for probe in tick.probes {
                     *observed.probes.entry(probe.address).or_default() += 1;
                     self.replies.extend(rtt(probe.address, now).map(|rtt| (now + rtt, probe)));
@@ -394,7 +443,7 @@ mod tests {
         network.run(SECOND, |_, _| LAN);
         let alive = |to, _| LAN.filter(|_| to != address(1));
         let observed = network.run(SECOND * 60, alive);
-        let first = Suspicion { node: "n001".into(), rtt: INTERVAL, is_new: true };
+        let first = Suspicion { node: "n001".into(), rtt: WATCH_INTERVAL, is_new: true };
         assert_eq!(observed.suspicions[0], (Duration::from_millis(250), first));
         let repeats = &observed.suspicions[1..];
         assert!(repeats.len() > 10 && repeats.iter().all(|(_, again)| again.node == "n001" && !again.is_new));
@@ -413,7 +462,7 @@ mod tests {
         for phase in 0..10 {
             let mut network = Network::new(100);
             network.ring.set_witnesses(witnesses(&nodes(100), "n000"));
-            network.run(SECOND * 10 + INTERVAL * phase, |_, _| LAN);
+            network.run(SECOND * 10 + WATCH_INTERVAL * phase, |_, _| LAN);
             let observed = network.run(SECOND * 2, |to, _| LAN.filter(|_| to > address(10)));
             let new = observed.suspicions.iter().filter(|(_, suspicion)| suspicion.is_new);
             let times: Vec<Duration> = new.map(|(after, _)| *after).collect();
@@ -476,15 +525,61 @@ mod tests {
     }
 
     #[test]
-    fn only_replies_to_own_probes_count() {
-        let mut ring = Network::new(2).ring;
-        let probe = ring.tick(&[]).probes[0];
-        ring.tick(&[Echo { sequence: 999, ..probe }, Echo { address: address(7), ..probe }]);
-        assert_eq!(ring.responding(), 0);
-        ring.tick(&[probe]);
+    fn host_is_silent_at_once_and_dead_after_five_seconds_and_the_patience() {
+        for patience in [Duration::ZERO, SECOND * 10] {
+            let mut network = Network::new(2);
+            network.ring.patience = patience;
+            network.run(SECOND, |_, _| LAN);
+            let steps =
+                [(patience, None), (SECOND / 2, None), (SECOND * 9 / 2, None), (SECOND / 2, None), (SECOND * 2, LAN)];
+            let counts = steps.map(|(duration, rtt)| {
+                network.run(duration, |_, _| rtt);
+                let verdicts = network.ring.verdicts();
+                (verdicts.silent.len(), verdicts.dead.len())
+            });
+            assert_eq!(counts, [(0, 0), (1, 0), (1, 0), (1, 1), (0, 0)], "{patience:?}");
+        }
+    }
+
+    #[test]
+    fn host_that_the_leader_finds_alive_is_neither_avoided_nor_remembered() {
+        let mut network = Network::new(2);
+        network.run(SECOND, |_, _| LAN);
+        network.run(SECOND, |_, _| None);
+        network.ring.follow_servers(true, &["n001".into()].into(), network.ring.now);
+        network.run(SECOND * 30, |_, _| None);
+        assert_eq!((network.ring.verdicts(), network.ring.expected_to_reply()), Default::default());
+    }
+
+    #[test]
+    fn host_that_died_during_a_restart_is_suspected() {
+        let mut network = Network::new(1);
+        network.ring.remembered = [address(1)].into();
+        network.ring.set_successors(successors(&nodes(3), "n000"));
+        assert_eq!(network.run(SECOND * 2, |_, _| None).suspicions[0].1.node, "n001");
+        assert_eq!(network.ring.verdicts().silent, ["n001".to_owned()].into());
+    }
+
+    #[test]
+    fn node_without_servers_watches_every_host_and_acts_only_with_half_of_them() {
+        for (last_alive, may_act) in [(8, true), (4, true), (3, false)] {
+            let mut network = Network::new(10);
+            network.run(SECOND * 2, |_, _| LAN);
+            network.ring.follow_servers(false, &BTreeSet::new(), network.ring.now);
+            network.run(SECOND * 10, |to, _| LAN.filter(|_| to <= address(last_alive)));
+            let verdicts = network.ring.verdicts();
+            assert_eq!((verdicts.dead.len(), verdicts.is_without_servers), (usize::from(9 - last_alive), may_act));
+        }
+    }
+
+    #[test]
+    fn change_of_the_successors_keeps_what_is_known() {
+        let mut network = Network::new(2);
+        network.run(SECOND, |_, _| LAN);
+        let mut ring = network.ring;
         ring.set_successors(successors(&nodes(3), "n000"));
         assert_eq!(ring.responding(), 1, "a new node must not reset the others");
         ring.set_successors(Vec::new());
-        assert_eq!(ring.tick(&[]).delay, RETRY_INTERVAL);
+        assert_eq!(ring.tick(SECOND).delay, RETRY_INTERVAL);
     }
 }

@@ -1,7 +1,9 @@
 //! Seeded runs of the rings of a whole cluster. What they must report follows from the injected faults.
 
 use super::host::{Connection, Target};
-use super::ring::{Echo, Ring, Successor, successors, witnesses};
+use super::ring::{Ring, Successor, successors, witnesses};
+use super::table::HostTable;
+use crate::echo::Echo;
 use fairlead_proto::v1::NodeItem;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -73,7 +75,8 @@ impl Cluster {
 
     /// Runs one agent. Kernels answer its probes, so it does not depend on the other agents.
     fn run_agent(&mut self, own: usize, mut now: Duration, end: Duration) {
-        let (mut ring, mut replies, mut blocked) = (Ring::default(), Vec::<Echo>::new(), BTreeSet::new());
+        let table = HostTable::default();
+        let (mut ring, mut replies, mut blocked) = (Ring::new(table.clone()), Vec::<Echo>::new(), BTreeSet::new());
         let mut connections: Vec<((Duration, Connection), Successor)> = Vec::new();
         ring.set_successors(successors(&self.nodes, &format!("{own:03}")));
         ring.set_witnesses(witnesses(&self.nodes, &format!("{own:03}")));
@@ -81,7 +84,8 @@ impl Cluster {
             for ((_, result), successor) in connections.extract_if(.., |((ends, _), _)| *ends <= now) {
                 ring.finish_connection(&successor, result);
             }
-            let tick = ring.tick(&replies);
+            replies.iter().for_each(|reply| table.receive(*reply, now));
+            let tick = ring.tick(now);
             replies = tick.probes;
             replies.retain(|probe| self.hosts[index_of(probe.address)].answers_echo(now));
             for (successor, target) in tick.connections {

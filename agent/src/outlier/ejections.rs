@@ -6,6 +6,7 @@
 use crate::outlier::client_failures::ClientFailures;
 use crate::outlier::state::{Change, State};
 use crate::plan::NodeFacts;
+use crate::plan::compile::ServiceAdjuster;
 use crate::plan::ejection::eject;
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::{Ejection, EjectionReport};
@@ -76,11 +77,15 @@ impl Ejections {
         view: &NodeView,
         changed: Option<impl Iterator<Item = &'a NamespacedName>>,
         facts: &NodeFacts,
+        adjust: ServiceAdjuster<'_>,
     ) {
+        // This holds the lock for only one Service, so that detection can run in between.
+        let plan_service = |name: &NamespacedName| {
+            let service = view.services.get(name).map(|service| adjust(name, service));
+            self.0.state.locked().plan(name, service.as_deref(), facts);
+        };
         if let Some(changed) = changed {
-            for name in changed {
-                self.plan_service(view, name, facts);
-            }
+            changed.for_each(plan_service);
             return;
         }
         // Without a list of changes, a deleted Service shows only by being recorded here and missing from the view.
@@ -90,14 +95,7 @@ impl Ejections {
                 deleted.push(name.clone());
             }
         }
-        for name in view.services.keys().chain(&deleted) {
-            self.plan_service(view, name, facts);
-        }
-    }
-
-    /// Holds the lock for only one Service, so that detection can run in between.
-    fn plan_service(&self, view: &NodeView, name: &NamespacedName, facts: &NodeFacts) {
-        self.0.state.locked().plan(name, view.services.get(name), facts);
+        view.services.keys().chain(&deleted).for_each(plan_service);
     }
 
     /// Returns `service` with the endpoints that [`Self::plan`] selected drained.

@@ -8,8 +8,10 @@ use crate::packet::Mac;
 use crate::plan::service::{PortPlan, Protocol, plan_ports};
 use crate::plan::{Family, NodeFacts};
 use fairlead_proto::model::{annotations, assignment};
-use fairlead_proto::v1::{AddressAssignment, NodeItem, PathKind, PathOutcome, PathResult, ServiceItem, UntestedReason};
-use fairlead_proto::view::{NamespacedName, ServiceView};
+use fairlead_proto::v1::{
+    AddressAssignment, Endpoint, NodeItem, PathKind, PathOutcome, PathResult, ServiceItem, UntestedReason,
+};
+use fairlead_proto::view::{NamespacedName, ServiceView, is_unreachable};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -160,7 +162,12 @@ pub(super) fn list(
     let other_facts = scope.node().map(|other| NodeFacts { node_name: other.to_owned(), ..vantage.facts.clone() });
     let facts = other_facts.as_ref().unwrap_or(vantage.facts);
 
-    let mut lister = Lister { name, item: &item, scope, vantage, targets: Vec::new() };
+    // The rules keep the endpoints on unreachable hosts as a last resort, but their failure is no fault of a path.
+    let is_in_service =
+        |endpoint: &Endpoint| endpoint.ready || endpoint.serving || endpoint.backup_priority().is_some();
+    let has_live_endpoint =
+        service.endpoints.values().any(|endpoint| is_in_service(&endpoint) && !is_unreachable(&endpoint));
+    let mut lister = Lister { name, item: &item, has_live_endpoint, scope, vantage, targets: Vec::new() };
     for family in Family::ALL {
         let ports = plan_ports(service, facts, &node.zone, family);
         // A successor asks whether it would serve the address better, so its controls are the endpoints that it would
@@ -186,6 +193,7 @@ pub(super) fn list(
 struct Lister<'a> {
     name: &'a NamespacedName,
     item: &'a ServiceItem,
+    has_live_endpoint: bool,
     scope: &'a Scope,
     vantage: &'a Vantage<'a>,
     targets: Vec<Target>,
@@ -314,7 +322,7 @@ impl Lister<'_> {
         if port.protocol != Protocol::Tcp {
             return Err(Obstacle::NotTcp);
         }
-        if !port.has_endpoints {
+        if !port.has_endpoints || !self.has_live_endpoint {
             return Err(Obstacle::NoEndpoints);
         }
 

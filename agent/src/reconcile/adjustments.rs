@@ -1,15 +1,17 @@
-//! The changes to a Service's endpoints that depend on time. They are applied to the view's Services before compiling.
+//! The changes to a Service's endpoints that this node makes by itself, before it compiles them.
 //!
 //! - A *released* endpoint has left its Service through a selector or label change, while its pod keeps running. It
 //!   gets no new connections, but is added back for a while so that it keeps its TCP connections.
 //! - A *departed* endpoint has left a *closing* Service, which is one with the `close-on-unready` annotation. It is
 //!   added back for a few seconds as not ready, because resetting its connections needs their conntrack entries.
 //! - *Slow start* raises the weight of a newly ready endpoint in steps.
+//! - An endpoint on a *silent* host is marked as unreachable, as the servers would mark it if they are there.
 
+use crate::host_monitor::Verdicts;
 use crate::plan::closing::ClosingServices;
 use crate::plan::release::ReleasedEndpoints;
 use crate::plan::slow_start::SlowStartTracker;
-use fairlead_proto::view::{NamespacedName, NodeView, ServiceView, ViewChanges};
+use fairlead_proto::view::{NamespacedName, NodeView, ServiceView, UNREACHABLE_HOSTNAME, ViewChanges, is_unreachable};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
@@ -19,6 +21,7 @@ pub(super) struct Adjustments {
     slow_starts: SlowStartTracker,
     releases: ReleasedEndpoints,
     closing: ClosingServices,
+    pub verdicts: Verdicts,
     /// The time of the last update.
     now_ms: u64,
 }
@@ -58,6 +61,44 @@ impl Adjustments {
         due
     }
 
+    /// Takes the verdicts on the hosts, and returns the Services that have an endpoint where those have changed.
+    pub fn set_verdicts(&mut self, view: &NodeView, verdicts: Verdicts) -> BTreeSet<NamespacedName> {
+        let old = std::mem::replace(&mut self.verdicts, verdicts);
+        let silent = &old.silent ^ &self.verdicts.silent;
+        let dead = &old.dead ^ &self.verdicts.dead;
+        if silent.is_empty() && dead.is_empty() {
+            return BTreeSet::new();
+        }
+        let is_affected = |(name, service): &(&NamespacedName, &ServiceView)| {
+            let matters = |node: &str| silent.contains(node) || (dead.contains(node) && self.closing.contains(name));
+            service.endpoints.on_nodes(matters).next().is_some()
+        };
+        view.services.iter().filter(is_affected).map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Returns the nodes that the servers have found unreachable, and whose death would reset connections.
+    pub fn unreachable_nodes(&self) -> BTreeSet<String> {
+        self.closing.unreachable_nodes()
+    }
+
+    /// Returns `service` with the endpoints on silent hosts marked as unreachable.
+    pub fn avoid_silent_hosts<'a>(&self, mut service: Cow<'a, ServiceView>) -> Cow<'a, ServiceView> {
+        if self.verdicts.silent.is_empty() {
+            return service;
+        }
+        let endpoints = service.endpoints.clone();
+        for mut endpoint in endpoints.on_nodes(|node| self.verdicts.silent.contains(node)) {
+            let is_usable = endpoint.ready || endpoint.serving || endpoint.backup_priority().is_some();
+            if is_usable && !is_unreachable(&endpoint) {
+                endpoint.ready = false;
+                endpoint.serving = false;
+                endpoint.hostname.push_str(UNREACHABLE_HOSTNAME);
+                service.to_mut().endpoints.insert(&endpoint);
+            }
+        }
+        service
+    }
+
     /// Shows each tracker the current state of a Service, which is `None` if it was deleted.
     fn observe(&mut self, name: &NamespacedName, service: Option<&ServiceView>) {
         self.closing.observe(name, service, self.now_ms);
@@ -72,7 +113,7 @@ impl Adjustments {
         self.slow_starts.observe(name, Some(&*with_released), self.now_ms);
     }
 
-    /// Returns `service` with its released and departed endpoints and its current weights.
+    /// Returns `service` with all adjustments.
     pub fn apply<'a>(&self, name: &NamespacedName, service: &'a ServiceView) -> Cow<'a, ServiceView> {
         let with_released = self.releases.add_to_service(name, Cow::Borrowed(service));
         // The arms differ only in ownership: the result cannot borrow from a local copy.
@@ -80,16 +121,12 @@ impl Adjustments {
             Cow::Borrowed(service) => self.slow_starts.apply_weights(name, service, self.now_ms),
             Cow::Owned(service) => Cow::Owned(self.slow_starts.apply_weights(name, &service, self.now_ms).into_owned()),
         };
-        self.closing.add_to_service(name, weighted)
+        self.closing.add_to_service(name, self.avoid_silent_hosts(weighted))
     }
 
-    /// Returns the adjusted Service if it asks for connections to be reset.
-    pub fn closing_service(&self, view: &NodeView, name: &NamespacedName) -> Option<ServiceView> {
-        if !self.closing.contains(name) {
-            return None;
-        }
-        let service = view.services.get(name)?;
-        Some(self.apply(name, service).into_owned())
+    /// Returns whether a Service asks for connections to be reset.
+    pub fn is_closing(&self, name: &NamespacedName) -> bool {
+        self.closing.contains(name)
     }
 
     /// Returns when time next changes a Service.

@@ -12,6 +12,7 @@ use crate::reconcile::Reconciler;
 use crate::reconcile::kernel_update::PendingUpdate;
 use crate::view::shared::ClusterFacts;
 use fairlead_proto::view::{NamespacedName, NodeView, ViewChanges};
+use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -96,8 +97,11 @@ impl<P: Plane> Reconciler<P> {
         let zone_changed = touched.nodes && compile::node_zone(view, &self.facts) != desired.zone;
         let recompile_all = is_first || touched.all || zone_changed || invalidated == Invalidated::Everything;
         let now_ms = u64::try_from(self.epoch.elapsed().as_millis()).unwrap_or(u64::MAX);
-        // `due` holds the Services whose rules change for a reason outside the view: time, the host or an ejection.
+        // `due` holds the Services whose rules change for a reason outside the view: time, a host or an ejection.
         let mut due = self.adjustments.update(view, touched, recompile_all, now_ms);
+        let verdicts = self.verdicts.borrow_and_update().clone();
+        due.append(&mut self.adjustments.set_verdicts(view, verdicts));
+        self.shared.hosts().servers_word().unreachable = self.adjustments.unreachable_nodes();
         if let Invalidated::Services(mut services) = invalidated {
             due.append(&mut services);
         }
@@ -107,14 +111,12 @@ impl<P: Plane> Reconciler<P> {
             let changed = if recompile_all { None } else { Some(&touched.services) };
             host.note_services(view, changed, &self.facts);
         }
-        if let Some(resets) = &self.resets {
-            let changed = if recompile_all { None } else { Some(touched.services.union(&due)) };
-            resets.plan(view, changed, &self.facts, |name| self.adjustments.closing_service(view, name));
-        }
         if let Some(ejections) = self.ejections.as_ref().filter(|_| !is_first) {
             due.append(&mut ejections.take_outdated());
             let changed = if recompile_all { None } else { Some(touched.services.union(&due)) };
-            ejections.plan(view, changed, &self.facts);
+            ejections.plan(view, changed, &self.facts, &|_, service| {
+                self.adjustments.avoid_silent_hosts(Cow::Borrowed(service))
+            });
         }
 
         let adjust_service: ServiceAdjuster<'_> = &|name, service| {
@@ -124,6 +126,13 @@ impl<P: Plane> Reconciler<P> {
                 None => service,
             }
         };
+        if let Some(resets) = &self.resets {
+            let changed = if recompile_all { None } else { Some(touched.services.union(&due)) };
+            resets.plan(view, changed, &self.facts, &self.adjustments.verdicts.dead, |name| {
+                let service = view.services.get(name).filter(|_| self.adjustments.is_closing(name))?;
+                Some(adjust_service(name, service).into_owned())
+            });
+        }
         // A kernel that is out of sync gets a full sync, so computing operations for it would be wasted.
         let KernelUpdate { ops, complete } = if recompile_all {
             if self.in_sync {

@@ -22,8 +22,10 @@ mod kernel_update;
 pub mod status;
 
 use crate::host::HostController;
+use crate::host_monitor::Verdicts;
 use crate::kernel::Kernel;
 use crate::outlier::Ejections;
+use crate::plan::compile::ServiceAdjuster;
 use crate::plan::{Desired, NodeFacts, Plane};
 use crate::reconcile::adjustments::Adjustments;
 use crate::reconcile::consistent_read::{ActiveReads, ReadRequest};
@@ -35,6 +37,7 @@ use crate::reconcile::status::AgentStatus;
 use crate::reset::Resets;
 use crate::view::shared::{SharedView, Subscription};
 use crate::view::subscription::Interest;
+use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -60,6 +63,8 @@ pub struct Reconciler<P: Plane> {
     host: Option<HostController>,
     /// The endpoints that outlier detection leaves out of `desired`, if it runs.
     ejections: Option<Ejections>,
+    /// Which of the other hosts are silent or dead.
+    verdicts: watch::Receiver<Verdicts>,
     adjustments: Adjustments,
     /// Origin of the millisecond timestamps in `adjustments`.
     epoch: Instant,
@@ -112,6 +117,7 @@ impl<P: Plane> Reconciler<P> {
         let checks = CheckSchedule::new(kernel.audit_every());
         Self {
             view: shared.follow(Interest::Rules),
+            verdicts: shared.hosts().verdicts(),
             shared,
             facts,
             facts_changed: false,
@@ -210,6 +216,7 @@ impl<P: Plane> Reconciler<P> {
 
                 // An input of the rules has changed.
                 () = self.view.changed() => {}
+                Ok(()) = self.verdicts.changed() => {}
                 () = host_changed(&mut self.host) => {}
                 () = ejections_changed(self.ejections.as_ref()) => {}
 
@@ -251,7 +258,9 @@ impl<P: Plane> Reconciler<P> {
             self.apply_update(update);
             // Nothing can be ejected yet, so a node that starts serves before it indexes its endpoints.
             if is_first && let Some(ejections) = &self.ejections {
-                self.shared.with_view(|view| ejections.plan(view, Some(view.services.keys()), &self.facts));
+                let adjust: ServiceAdjuster<'_> =
+                    &|_, service| self.adjustments.avoid_silent_hosts(Cow::Borrowed(service));
+                self.shared.with_view(|view| ejections.plan(view, Some(view.services.keys()), &self.facts, adjust));
             }
         } else if self.in_sync {
             self.apply_host_settings();

@@ -69,6 +69,7 @@ pub(super) fn start(
         conditions: conditions.clone(),
         client_failures: failover.ejections.client_failures(),
         failing_locally: failover.ejections.failing_locally(),
+        hook: failover.hook.subscribe(),
         packets_per_second: options.announce_rate,
         inventory: inventory.clone(),
     };
@@ -90,36 +91,47 @@ pub(super) fn start(
     };
     failover.paths = Some(path::start(context, tasks, cancel));
 
-    // A node in a namespace of its own is not a host that other nodes could check.
-    if options.monitor_hosts && namespace.is_none() {
-        let node_name = config.node_name.clone();
-        let link = failover.link.clone();
-        failover.silent_hosts =
-            host_monitor::start_with_conditions(node_name, shared.clone(), link, conditions.clone(), tasks, cancel);
-    }
+    let monitor_options = host_monitor::Options {
+        conditions: conditions.clone(),
+        state_dir: Some(config.state_dir.clone()),
+        // A node in a namespace of its own is not a host that other nodes could check.
+        sends_probes: options.monitor_hosts && namespace.is_none(),
+    };
+    let node_name = config.node_name.clone();
+    let link = failover.link.clone();
+    failover.silent_hosts = host_monitor::start_with(node_name, shared.clone(), link, monitor_options, tasks, cancel);
     failover
 }
 
-/// Starts to serve the address hook, except in dry-run mode.
-pub(super) fn start_address_hook(
+/// Returns what the address hook needs, or `None` if this agent serves none.
+pub(super) fn hook_context(
     config: &Config,
     dataplane: &DataplaneQueries,
-    discovery: &Discovery,
+    failover: &Failover,
     reporter: Reporter,
-    tasks: &mut Tasks,
-    cancel: &CancellationToken,
-) {
+) -> Option<address_hook::Context> {
     if dataplane.mode == "dry-run" || fairlead_proto::simulation::is_enabled() {
-        return;
+        return None;
     }
-    let context = address_hook::Context {
+    Some(address_hook::Context {
         node: config.node_name.clone(),
         state_dir: config.state_dir.clone(),
         shared: dataplane.shared.clone(),
-        channel: discovery.channel.clone(),
+        link: failover.link.clone(),
         reporter,
-    };
-    tasks.spawn_infallible("address hook", address_hook::serve(context, cancel.clone()));
+        status: failover.hook.clone(),
+    })
+}
+
+pub(super) fn start_address_hook(
+    context: Option<address_hook::Context>,
+    discovery: &Discovery,
+    tasks: &mut Tasks,
+    cancel: &CancellationToken,
+) {
+    if let Some(context) = context {
+        tasks.spawn_infallible("address hook", address_hook::serve(context, discovery.channel.clone(), cancel.clone()));
+    }
 }
 
 /// Rejects the tables in which the exported routes would affect the host's own traffic.

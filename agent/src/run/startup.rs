@@ -134,6 +134,7 @@ impl Startup {
             failover::start(&config, &options, &dataplane, &host.reporter(), &inventory, &mut tasks, &cancel);
         let link = failover.link.clone();
         let ejections = failover.ejections.clone();
+        let hook = failover::hook_context(&config, &dataplane, &failover, host.reporter());
 
         // The sync client, and the workload discovery and probes whose reports it sends.
         let sync = SyncClient::from_parts(
@@ -151,7 +152,7 @@ impl Startup {
         let (sync, discovery) = workloads::start(sync, &config, &shared, &host, engines, &mut tasks, &cancel)?;
         let policy = policy::start(&config, &dataplane, &host, &discovery, &inventory, &mut tasks, &cancel).await;
         let sync = sync.with_policy(policy);
-        failover::start_address_hook(&config, &dataplane, &discovery, host.reporter(), &mut tasks, &cancel);
+        failover::start_address_hook(hook, &discovery, &mut tasks, &cancel);
         let diagnosis = local_diagnosis::serve(config.state_dir.clone(), sync.local_diagnostics(), cancel.clone());
         tasks.spawn_infallible("local diagnosis", diagnosis);
         let bus = config.workloads.as_ref().map_or(Bus::Off, |settings| settings.systemd.clone());

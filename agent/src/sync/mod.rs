@@ -126,6 +126,8 @@ pub(crate) struct Failover {
     pub support: Option<watch::Receiver<FailoverSupport>>,
     /// The hosts that have stopped responding. `None` if host monitoring is off.
     pub silent_hosts: Option<SilentHosts>,
+    /// What the address hook can do, which becomes a part of `support`.
+    pub hook: watch::Sender<crate::address_hook::HookStatus>,
     /// Tests network paths on request. `None` in dry-run mode.
     pub paths: Option<Paths>,
     /// Reports the connections to Services on request.
@@ -314,7 +316,8 @@ impl SyncClient {
         // A random start spreads the agents over the servers.
         let first = rand::rng().random_range(0..self.greeting.servers.len().max(1));
         let mut rotation = Rotation::new(first, Instant::now());
-        let mut watch = ServerWatch::new(self.failover.silent_hosts.clone(), self.failover.support.clone());
+        let hosts = self.shared.hosts().clone();
+        let mut watch = ServerWatch::new(hosts, self.failover.silent_hosts.clone(), self.failover.support.clone());
         let mut last_reason = String::new();
         let mut moves = Moves::default();
         self.certificate.set_servers(self.known_servers());

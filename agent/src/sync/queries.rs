@@ -180,6 +180,9 @@ impl Queries {
     /// A check that does not run is answered as not conclusive, which still shows that this agent is alive.
     fn start_host_check(&mut self, query_id: u64, check: HostCheckQuery) -> Option<DataplaneAnswer> {
         let answer = move |result| DataplaneAnswer { query_id, host_check: Some(result), ..DataplaneAnswer::default() };
+        if self.checks_hosts && !check.live_node.is_empty() {
+            self.dataplane.shared.hosts().servers_word().refuted.insert(check.live_node.clone());
+        }
         let has_targets = !check.addresses.is_empty() || !check.endpoints.is_empty();
         if !has_targets || !self.checks_hosts || self.host_checks.len() >= MAX_HOST_CHECKS {
             return Some(answer(HostCheckAnswer::default()));

@@ -1,10 +1,10 @@
 //! Notices that a server's host has died, or that the network is back, seconds before the connection would.
 //!
 //! A server counts as silent if host monitoring lists its host, or if it fails a *check*: an attempt to open a TCP
-//! connection to it, which gets no response within a time window. A check starts when the server misses an echo reply,
-//! or when this node suspects any host of being down.
+//! connection to it, which gets no response within a time window. A check starts when this node suspects any host of
+//! being down.
 
-use crate::host_monitor::{ServerPing, SilentHosts};
+use crate::host_monitor::{HostTable, SilentHosts};
 use fairlead_proto::host_check::connect_to_endpoints;
 use fairlead_proto::v1::{FailoverSupport, HostSuspicion};
 use futures::future::BoxFuture;
@@ -22,8 +22,6 @@ const RESOLVE_INTERVAL: Duration = Duration::from_secs(60);
 const CHECK_WINDOW: Duration = Duration::from_millis(400);
 /// The window of a check after a suspicion is at least this many round-trip times.
 const CHECK_WINDOW_ROUND_TRIPS: u32 = 3;
-/// The window of a check after a missed echo reply. The round-trip time is unknown, so it is longer.
-const PING_CHECK_WINDOW: Duration = Duration::from_millis(600);
 /// Minimum time between the start of a check of the server and one that a suspicion causes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -59,8 +57,8 @@ pub(super) struct ServerWatch {
     addresses: BTreeMap<String, Resolved>,
     /// The server in use, if there is another one to move to.
     current: Option<String>,
-    /// Sends echo requests to the current server.
-    ping: Option<ServerPing>,
+    /// Is told the current server, so that its host is watched.
+    hosts: HostTable,
     /// The server that failed a check, until the next stream is accepted.
     failed: Option<String>,
     /// Resolves to whether the current server is silent.
@@ -70,7 +68,11 @@ pub(super) struct ServerWatch {
 }
 
 impl ServerWatch {
-    pub(super) fn new(silent_hosts: Option<SilentHosts>, support: Option<watch::Receiver<FailoverSupport>>) -> Self {
+    pub(super) fn new(
+        hosts: HostTable,
+        silent_hosts: Option<SilentHosts>,
+        support: Option<watch::Receiver<FailoverSupport>>,
+    ) -> Self {
         Self {
             silent_hosts,
             // The receiver reports any value that it has not seen yet as a change, which fills this set.
@@ -80,7 +82,7 @@ impl ServerWatch {
             support,
             addresses: BTreeMap::new(),
             current: None,
-            ping: None,
+            hosts,
             failed: None,
             check: None,
             next_check: Instant::now(),
@@ -112,7 +114,7 @@ impl ServerWatch {
         self.current = server.map(str::to_owned);
         self.check = None;
         let address = server.and_then(|server| self.addresses.get(server)?.addresses.first());
-        self.ping = address.map(|address| ServerPing::new(address.ip()));
+        self.hosts.servers_word().server = address.map(SocketAddr::ip);
     }
 
     /// Records that a server has accepted a stream, which ends the failover.
@@ -174,10 +176,6 @@ impl ServerWatch {
                         return Interruption::NetworkRestored;
                     }
                 }
-                // One lost echo reply proves nothing, so it only starts a check. Without a ping, this arm is disabled.
-                Some(()) = async { self.ping.as_mut()?.missed_reply().await; Some(()) } => {
-                    self.start_check(PING_CHECK_WINDOW);
-                }
                 is_silent = finish(&mut self.check) => if is_silent {
                     self.failed.clone_from(&self.current);
                     return Interruption::ServerSilent;
@@ -233,7 +231,7 @@ mod tests {
     #[tokio::test]
     async fn only_changes_interrupt() {
         let (silent, support) = (watch::Sender::default(), watch::Sender::default());
-        let mut watch = ServerWatch::new(Some(silent.subscribe()), Some(support.subscribe()));
+        let mut watch = ServerWatch::new(HostTable::default(), Some(silent.subscribe()), Some(support.subscribe()));
         let servers = ["127.0.0.1:7400", "https://127.0.0.2:7400"].map(str::to_owned);
         watch.resolve(&servers).await;
         watch.set_current(Some(&servers[1]));

@@ -2,6 +2,7 @@
 //!
 //! Invariant: readers see all parts of an update or none. Revision 0 means that there is no view to act on.
 
+use crate::host_monitor::{HostTable, Pinger};
 use crate::plan::NodeFacts;
 use crate::view::subscription::{Interest, Subscriber};
 use fairlead_proto::lock::MutexExt as _;
@@ -22,6 +23,8 @@ pub struct SharedView {
     pub(crate) version: watch::Sender<u64>,
     /// See [`Self::patience`]. It is outside the lock, because timed loops read it.
     patience_ms: AtomicU32,
+    /// Fills [`Self::hosts`].
+    pub(crate) pinger: Pinger,
     /// See [`Self::follow_policy`].
     policy: watch::Sender<Option<PolicyView>>,
 }
@@ -66,7 +69,18 @@ impl SharedView {
     pub fn new(view: NodeView, cluster: ClusterFacts) -> Self {
         let policy = watch::Sender::new((view.revision > 0).then(|| view.policy.clone()));
         let inner = Inner { view, cluster, ..Inner::default() };
-        Self { inner: Mutex::new(inner), version: watch::Sender::new(0), patience_ms: AtomicU32::new(0), policy }
+        Self {
+            inner: Mutex::new(inner),
+            version: watch::Sender::new(0),
+            patience_ms: AtomicU32::new(0),
+            pinger: Pinger::new(),
+            policy,
+        }
+    }
+
+    /// Returns the table that tells which of the view's hosts are alive.
+    pub(crate) fn hosts(&self) -> &HostTable {
+        &self.pinger.table
     }
 
     /// Returns the revision and digest of the view. The digest is empty if there is no view.

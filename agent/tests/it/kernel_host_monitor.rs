@@ -159,7 +159,8 @@ async fn check(
     until_accepted: bool,
 ) -> HostCheckAnswer {
     let (addresses, endpoints) = (strings(addresses), strings(endpoints));
-    let host_check = Some(HostCheckQuery { addresses, endpoints, window_ms: 400, until_accepted });
+    let host_check =
+        Some(HostCheckQuery { addresses, endpoints, window_ms: 400, until_accepted, ..HostCheckQuery::default() });
     stream.query(DataplaneQuery { query_id: 1, host_check, ..DataplaneQuery::default() }).await.host_check.unwrap()
 }
 

@@ -112,7 +112,13 @@ impl ScriptedAgent {
 
     fn report(&self, about: &AddressAssignment, observation: AddressObservation) {
         let (ip, mac) = (about.ip.clone(), "02:00:5E:00:53:01".to_owned());
-        let report = AddressReport { ip, generation: about.generation, observation: observation.into(), mac };
+        let report = AddressReport {
+            ip,
+            generation: about.generation,
+            observation: observation.into(),
+            mac,
+            holder_answered: false,
+        };
         self.send(agent_message::Kind::Addresses(AddressReports { addresses: vec![report] }));
     }
 

@@ -35,6 +35,8 @@ struct Entry {
     former_owner: String,
     #[serde(skip_serializing_if = "Vec::is_empty", with = "former_owners")]
     former_owners: Vec<FormerOwner>,
+    #[serde(skip_serializing_if = "is_default")]
+    backups: Vec<String>,
     #[serde(skip)]
     skipped: Vec<SkippedAddress>,
     #[serde(skip)]

@@ -76,6 +76,12 @@ impl EndpointList {
         self.values().filter(|endpoint| endpoint.address.parse() == Ok(ip)).collect()
     }
 
+    /// Iterates over the endpoints on the nodes for which `is_wanted` holds. Costs O(n), but decodes only those.
+    pub fn on_nodes(&self, is_wanted: impl Fn(&str) -> bool) -> impl Iterator<Item = Endpoint> {
+        let entries = self.entries.keys().filter(move |entry| node_name(entry).is_some_and(&is_wanted));
+        entries.map(|entry| decode(entry))
+    }
+
     /// Inserts an endpoint and returns the one that it replaces, if any.
     pub fn insert(&mut self, endpoint: &Endpoint) -> Option<Endpoint> {
         let mut entry = encode_names(&[&endpoint.address, &endpoint.pod_name]);
@@ -166,6 +172,16 @@ fn encode_names(names: &[&str]) -> Vec<u8> {
 fn split(entry: &[u8]) -> [&[u8]; 3] {
     let mut parts = entry.splitn(3, |byte| *byte == 0);
     std::array::from_fn(|_| parts.next().unwrap_or_default())
+}
+
+/// Reads `node_name`. It comes first among the encoded fields, because they are in the order of their numbers.
+fn node_name(entry: &[u8]) -> Option<&str> {
+    /// Field 2, of the length-delimited wire type.
+    const KEY: u8 = 0x12;
+    let [_, _, fields] = split(entry);
+    let mut rest = fields.strip_prefix(&[KEY])?;
+    let length = prost::decode_length_delimiter(&mut rest).ok()?;
+    str::from_utf8(rest.get(..length)?).ok()
 }
 
 /// INVARIANT: the list contains only entries that it encoded, so decoding cannot fail.

@@ -42,9 +42,16 @@ fn reported_assignment(state: &State, node: &str, report: &AddressReport) -> Opt
     let address = report.ip.parse().ok()?;
     let holders = balancer::holders(state, address);
     let current = owners::current(&holders, address).filter(|current| current.generation == report.generation)?;
-    state.balancers().announcer(node).filter(|announcer| announcer.takeover && !current.routed)?;
+    let announcer = state.balancers().announcer(node).filter(|announcer| announcer.takeover)?;
+    if current.routed {
+        let has_attached = report.observation() == AddressObservation::TakenOver && current.single_owner;
+        return (has_attached && announcer.fallbacks).then(|| (address, owners::attached_by(state, current, node)));
+    }
     let is_owner = current.nodes == [node];
+    let is_backup = current.backups.iter().any(|backup| backup == node);
     let new = match report.observation() {
+        // The backup holds the address meanwhile. A silent owner either takes it back, or loses its lease.
+        AddressObservation::TakenOver if is_backup && !report.holder_answered => return None,
         AddressObservation::TakenOver if current.successors.iter().any(|successor| successor == node) => {
             owners::taken_over(state, current, &holders, node)
         }

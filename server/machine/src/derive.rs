@@ -92,8 +92,13 @@ pub(super) fn without_selector(record: &Endpoints) -> Endpoints {
     let is_listed =
         |endpoint: &&Endpoint| !record.named_ports_only || !endpoint.ports.is_empty() || !endpoint.slice.is_empty();
     // Nothing would tell such an endpoint that its host has returned, or is lost.
-    let as_manual =
-        |endpoint: &Endpoint| Endpoint { unreachable: false, standby: false, priority: 0, ..endpoint.clone() };
+    let as_manual = |endpoint: &Endpoint| Endpoint {
+        unreachable: false,
+        standby: false,
+        fallback: false,
+        priority: 0,
+        ..endpoint.clone()
+    };
     Endpoints {
         metadata: record.metadata.clone(),
         endpoints: record.endpoints.iter().filter(is_listed).map(as_manual).collect(),
@@ -206,6 +211,7 @@ fn endpoint(service: &Service, pod: &Pod, node: Option<&Node>, location: Locatio
         unreachable: !publish_not_ready && !lost && is_on_unreachable_host(pod),
         priority: metadata.annotations.get(annotations::PRIORITY).and_then(|text| text.parse().ok()).unwrap_or(0),
         standby: false,
+        fallback: false,
     })
 }
 

@@ -6,10 +6,14 @@
 use crate::conflicts::set_condition;
 use crate::outcome::CommandResult;
 use crate::transaction::Transaction;
+use crate::version::FALLBACKS_VERSION;
 use crate::{State, node_addresses, outcome};
 use fairlead_proto::internal::v1::{Rejection, ReportHost};
+use fairlead_proto::model::pool::ROUTED;
 use fairlead_proto::model::{Key, host};
-use fairlead_proto::v1::{Condition, HostCondition, HostConditionState, HostReport, Kind, Node, NodeAddress};
+use fairlead_proto::v1::{
+    AddressPoolSpec, Condition, HostCondition, HostConditionState, HostReport, Kind, Node, NodeAddress,
+};
 use prost::Message as _;
 use std::net::IpAddr;
 
@@ -66,9 +70,33 @@ pub(super) fn set_primary_addresses(node: &mut Node, name: &str, primary: &[Stri
     node.host_report = report.encode_to_vec();
 }
 
+/// Returns the nodes that list a floating address as their own, each without it.
+pub(super) fn without_floating_addresses(state: &State) -> Vec<Node> {
+    let mut corrected = Vec::new();
+    for node in state.nodes() {
+        let report = host::stored_report(node);
+        if report.addresses.iter().filter_map(|text| text.parse().ok()).any(|address| is_floating(state, address)) {
+            corrected.push(with_report(state, node, report, ""));
+        }
+    }
+    corrected
+}
+
+/// Returns whether an address is in a pool with `singleOwner`. Some distributions add a cloud's floating address to the
+/// interface of the host that has it for now, which does not make it that node's.
+fn is_floating(state: &State, address: IpAddr) -> bool {
+    let spec = state.address_pool_at(address).and_then(|name| state.address_pool(name)?.spec.as_ref());
+    spec.is_some_and(|spec| has_floating_addresses(state, spec))
+}
+
+/// Returns whether a pool's addresses may appear among the secondary addresses of hosts.
+pub(super) fn has_floating_addresses(state: &State, pool: &AddressPoolSpec) -> bool {
+    pool.single_owner && pool.mode == ROUTED && state.machine_version() >= FALLBACKS_VERSION
+}
+
 fn with_report(state: &State, node: &Node, mut report: HostReport, now: &str) -> Node {
     let (old, name) = (host::stored_report(node), node.metadata.as_ref().map_or("", |metadata| &metadata.name));
-    let is_taken = |address| node_addresses::other_owner(state, name, address).is_some();
+    let is_taken = |address| node_addresses::other_owner(state, name, address).is_some() || is_floating(state, address);
     report.addresses.retain(|text| !text.parse().is_ok_and(is_taken));
     remove_primary(&mut report, &primary_addresses(node));
     let mut node = node.clone();

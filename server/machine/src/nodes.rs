@@ -225,7 +225,7 @@ fn open_lease(txn: &mut Transaction<'_>, command: &NodeUp) -> bool {
     let old = txn.state.lease(&command.node).cloned();
     let epoch = old.as_ref().filter(|lease| !lease.expired).map_or(txn.state.applied_entries(), |lease| lease.epoch);
     let stream = if txn.state.machine_version() >= HOST_NETWORKS_VERSION { command.uid.clone() } else { String::new() };
-    let lease = LeaseEpoch { node: command.node.clone(), epoch, expired: false, grace_seconds, stream, outage: 0 };
+    let lease = LeaseEpoch { node: command.node.clone(), epoch, grace_seconds, stream, ..LeaseEpoch::default() };
     let changed = old.as_ref() != Some(&lease);
     if changed {
         txn.put_lease(lease);

@@ -8,6 +8,9 @@
 //! | lost | not ready | cut |
 //!
 //! Within one lease epoch an outage only moves down this table. Only NodeUp ends it.
+//!
+//! A host that *may return* is silent and not yet dead. It keeps its Routed addresses, and a Service's single active
+//! endpoint stays on it. A second command with the same outage declares it dead.
 
 use crate::conflicts::set_condition;
 use crate::derive::{self, AGENT_NOT_RESPONDING, HOST_UNREACHABLE, NODE_SHUTDOWN};
@@ -26,11 +29,14 @@ pub(super) fn expire_node(txn: &mut Transaction<'_>, expire: &ExpireNode) -> Com
     let outage = expire.outage();
     let previous = txn.state.outage(&expire.node);
     let lease = txn.state.lease(&expire.node).filter(|lease| lease.epoch == expire.observed_lease);
-    let Some(lease) = lease.filter(|_| previous.map(severity) < Some(severity(outage))).cloned() else {
+    let was_dead = !txn.state.may_return(&expire.node);
+    let old_severity = previous.map(|previous| (severity(previous), was_dead));
+    let is_worse = old_severity < Some((severity(outage), !expire.may_return));
+    let Some(lease) = lease.filter(|_| is_worse).cloned() else {
         return CommandResult::effect(WriteEffect::Unchanged);
     };
     txn.prefer_owners(&expire.witnesses);
-    txn.put_lease(LeaseEpoch { expired: true, outage: outage.into(), ..lease });
+    txn.put_lease(LeaseEpoch { expired: true, outage: outage.into(), may_return: expire.may_return, ..lease });
     let now = txn.now();
     if let Some(mut node) = txn.state.node(&expire.node).cloned() {
         set_condition(&mut node.status.get_or_insert_default().conditions, node_condition(outage, &now));

@@ -60,6 +60,7 @@ fn endpoint(slice_endpoint: &SliceEndpoint, slice: &str, ports: &[EndpointPort])
         unreachable: false,
         priority: 0,
         standby: false,
+        fallback: false,
     })
 }
 

@@ -1,9 +1,11 @@
 //! Chooses the active endpoints of a Service whose pods have priorities, and puts the others on standby. Pure.
 //!
 //! An endpoint on standby is neither ready nor serving. Agents of any version, DNS and the readers of EndpointSlices
-//! therefore follow the choice without knowing about tiers.
+//! therefore follow the choice without knowing about tiers. Current agents also fall back to it by themselves, unless the
+//! Service has a single active endpoint. That one changes only here, and not while its host is merely silent.
 
 use crate::State;
+use crate::version::FALLBACKS_VERSION;
 use fairlead_proto::model::annotations::ACTIVE_ENDPOINTS;
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Endpoint, Endpoints, Kind, Service};
@@ -57,7 +59,7 @@ pub(crate) fn choose_alike(old: &Service, new: &Service) -> bool {
 }
 
 /// Updates a derived record that has only the endpoints of pods. `old` tells which were active so far.
-pub(crate) fn choose_active(service: &Service, record: &mut Endpoints, old: Option<&Endpoints>) {
+pub(crate) fn choose_active(state: &State, service: &Service, record: &mut Endpoints, old: Option<&Endpoints>) {
     record.endpoints.iter_mut().for_each(end_standby);
     let active = Active::of(service);
     record.tiered = match active {
@@ -77,7 +79,9 @@ pub(crate) fn choose_active(service: &Service, record: &mut Endpoints, old: Opti
     candidates.sort_by_cached_key(|endpoint| {
         let has_weight = endpoint.weight != Some(0);
         let is_incumbent = incumbents.contains(&*endpoint.pod_name);
-        (Reverse((has_weight, availability(endpoint), is_incumbent, endpoint.priority)), endpoint.pod_name.clone())
+        let is_awaited = is_incumbent && may_return(state, endpoint);
+        let availability = if is_awaited { Some(Availability::Ready) } else { availability(endpoint) };
+        (Reverse((has_weight, availability, is_incumbent, endpoint.priority)), endpoint.pod_name.clone())
     });
 
     // Pods may have different ports, as those of `fairlead expose` do. Each port goes to the best group that has it.
@@ -89,10 +93,19 @@ pub(crate) fn choose_active(service: &Service, record: &mut Endpoints, old: Opti
             groups.extend(ports.into_iter().map(|port| (port, group.clone())));
         } else {
             endpoint.standby = true;
+            endpoint.fallback = active == Active::Tier && state.machine_version() >= FALLBACKS_VERSION;
             endpoint.ready = false;
             endpoint.serving = false;
         }
     }
+}
+
+/// Returns whether an endpoint's host is only silent, or has returned and is about to report its pods.
+fn may_return(state: &State, endpoint: &Endpoint) -> bool {
+    if !endpoint.unreachable || endpoint.terminating || state.machine_version() < FALLBACKS_VERSION {
+        return false;
+    }
+    state.may_return(&endpoint.node_name) || state.is_live(&endpoint.node_name)
 }
 
 /// Returns the name of each port, and whether it counts as one of IPv6. Each family has its own tier, but a single
@@ -120,6 +133,7 @@ pub(crate) fn endpoints_of_twin(state: &State, service: &Service) -> Option<Obje
 
 /// Restores the conditions that the endpoint has from its pod.
 fn end_standby(endpoint: &mut Endpoint) {
+    endpoint.fallback = false;
     if std::mem::take(&mut endpoint.standby) && !endpoint.unreachable {
         endpoint.serving = true;
         endpoint.ready = !endpoint.terminating;

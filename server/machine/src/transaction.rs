@@ -13,7 +13,7 @@ use crate::balancer::{self, Backlog};
 use crate::balancer_index::entries::member_entries;
 use crate::quota;
 use crate::state::Selection;
-use crate::version::LIMITS_VERSION;
+use crate::version::{FALLBACKS_VERSION, LIMITS_VERSION};
 use crate::{Applied, Change, State, TouchedRecords};
 use crate::{access, conflicts};
 use crate::{derive, node_addresses, pod_network, slices, tiers};
@@ -46,6 +46,8 @@ struct DirtySet {
     addresses: BTreeSet<IpAddr>,
     /// Whether the pod CIDRs of any node changed.
     pod_cidrs_changed: bool,
+    /// Whether the settings of an AddressPool have changed.
+    pools_changed: bool,
     /// Namespaces from which an object was removed.
     namespaces: BTreeSet<String>,
     /// Namespaces whose ResourceQuotas may have an outdated status.
@@ -162,8 +164,18 @@ impl<'a> Transaction<'a> {
     /// Writes a lease.
     pub(super) fn put_lease(&mut self, lease: LeaseEpoch) {
         self.leases.insert(lease.node.clone());
-        if self.state.is_live(&lease.node) == lease.expired {
+        let has_verdict_changed = self.state.may_return(&lease.node) != lease.may_return;
+        if self.state.is_live(&lease.node) == lease.expired || has_verdict_changed {
             self.dirty.balancers.record_lease(self.state, &lease.node);
+        }
+        if lease.expired && !lease.may_return && self.state.machine_version() >= FALLBACKS_VERSION {
+            // A single active endpoint may have been waiting for the host.
+            let pods: Vec<ObjectRef> = self.state.pods_on_node(&lease.node).collect();
+            for pod in pods.iter().filter_map(|object| object.as_pod()) {
+                if derive::is_on_unreachable_host(pod) {
+                    self.mark_services_of(pod);
+                }
+            }
         }
         self.state.put_lease(lease);
     }
@@ -202,6 +214,11 @@ impl<'a> Transaction<'a> {
 
     /// Updates all state that depends on the writes so far. May be called more than once.
     pub(super) fn reconcile(&mut self) {
+        if std::mem::take(&mut self.dirty.pools_changed) {
+            for node in crate::hosts::without_floating_addresses(self.state) {
+                self.store(node.into());
+            }
+        }
         if std::mem::take(&mut self.dirty.pod_cidrs_changed) {
             while let Some(node) = conflicts::next_node_to_update(self.state, &self.now()) {
                 self.store(node.into());
@@ -255,6 +272,10 @@ impl<'a> Transaction<'a> {
             }
             Kind::Node => {
                 self.mark_node(&change.key.name, old.and_then(Object::as_node), new.and_then(Object::as_node))
+            }
+            Kind::AddressPool => {
+                let [old, new] = [old, new].map(|object| object?.as_address_pool()?.spec.as_ref());
+                self.dirty.pools_changed |= old != new;
             }
             Kind::EndpointSlice => {
                 self.mark_slice(&change.key, [old, new].map(|object| object.and_then(Object::as_slice)))

@@ -21,7 +21,7 @@ pub use crate::compat::version::*;
 
 /// The newest machine version that this binary supports. A member whose `State::machine_version` is higher cannot
 /// interpret the log and must stop.
-pub const MACHINE_VERSION: u32 = 20;
+pub const MACHINE_VERSION: u32 = 21;
 
 /// The machine version from which host networks are taken into account: host reports are stored, allocation avoids the
 /// networks and addresses of hosts, pods follow their node's address, a port's `hostIP` selects its `hostPort`, and
@@ -70,6 +70,10 @@ pub const POLICY_VERSION: u32 = 19;
 /// one owner, and a cordon drains its node.
 pub(crate) const PRIORITIES_VERSION: u32 = 20;
 
+/// The machine version from which a silent host differs from a dead one, nodes fall back to backup endpoints, a Routed
+/// address has successors, and an address with a single owner goes to a node that has an address hook.
+pub const FALLBACKS_VERSION: u32 = 21;
+
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
 /// [`MACHINE_VERSION`] and adding a case here.
 #[must_use]
@@ -78,6 +82,7 @@ pub fn required_version(command: &command::Kind) -> u32 {
         return version;
     }
     match command {
+        command if uses_fallbacks(command) => FALLBACKS_VERSION,
         command::Kind::Put(put) if put.object.as_deref().is_some_and(uses_priorities) => PRIORITIES_VERSION,
         command::Kind::ReportHost(host) if host.report.as_ref().is_some_and(|report| report.policy.is_some()) => {
             POLICY_VERSION
@@ -181,7 +186,29 @@ pub fn withhold_newer_fields(report: &mut HostReport, version: u32) -> bool {
         support.takeover = false;
         support.unserved_services.clear();
     }
-    is_withheld || had_pod_network || had_policy
+    let had_fallbacks = version < FALLBACKS_VERSION && has_fallback_fields(report);
+    if let Some(support) = report.failover.as_mut().filter(|_| had_fallbacks) {
+        support.fallbacks = false;
+        support.address_hook = None;
+    }
+    is_withheld || had_pod_network || had_policy || had_fallbacks
+}
+
+fn has_fallback_fields(report: &HostReport) -> bool {
+    report.failover.as_ref().is_some_and(|support| support.fallbacks || support.address_hook.is_some())
+}
+
+fn uses_fallbacks(command: &command::Kind) -> bool {
+    match command {
+        command::Kind::ExpireNode(expire) => expire.may_return,
+        command::Kind::ReportHost(host) => host.report.as_ref().is_some_and(has_fallback_fields),
+        command::Kind::ReportAddresses(reports) => reports.addresses.iter().any(|report| report.holder_answered),
+        command::Kind::Put(put) => {
+            let record = put.object.as_deref().and_then(Object::as_endpoints);
+            record.is_some_and(|record| record.endpoints.iter().any(|endpoint| endpoint.fallback))
+        }
+        _ => false,
+    }
 }
 
 fn uses_priorities(object: &Object) -> bool {

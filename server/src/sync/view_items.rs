@@ -6,7 +6,6 @@ use fairlead_proto::model::{annotations, assignment, pod_network, workload};
 use fairlead_proto::v1::{
     Condition, Endpoint, EndpointPort, Node, NodeItem, ObjectMeta, Pod, PodStatus, Service, ServiceItem,
 };
-use fairlead_proto::view::UNREACHABLE_HOSTNAME;
 
 /// Services with this Kubernetes label are handled by another proxy.
 const PROXY_NAME_LABEL: &str = "service.kubernetes.io/service-proxy-name";
@@ -29,11 +28,7 @@ pub fn node_endpoint(endpoint: &Endpoint) -> Endpoint {
         address: endpoint.address.clone(),
         node_name: endpoint.node_name.clone(),
         zone: endpoint.zone.clone(),
-        hostname: if endpoint.unreachable && !endpoint.standby {
-            UNREACHABLE_HOSTNAME.to_owned()
-        } else {
-            String::new()
-        },
+        hostname: endpoint.marks(),
         pod_name: match endpoint.slice.as_str() {
             "" => endpoint.pod_name.clone(),
             slice => format!("slice/{slice}"),
@@ -49,6 +44,7 @@ pub fn node_endpoint(endpoint: &Endpoint) -> Endpoint {
         unreachable: false,
         priority: 0,
         standby: false,
+        fallback: false,
     }
 }
 

@@ -23,6 +23,14 @@ impl Announcer {
         self.outputs.support.send_if_modified(|support| update(&mut support.unserved_services, services));
     }
 
+    /// Tells the servers whether this host has an address hook. Most have none, which is news only if an address may
+    /// need one.
+    pub(super) fn publish_hook(&self) {
+        let matters = |has_hook: &bool| *has_hook || self.assignments.iter().any(|it| it.assignment.single_owner);
+        let has_hook = self.has_hook.filter(matters);
+        self.outputs.support.send_if_modified(|support| update(&mut support.address_hook, has_hook));
+    }
+
     /// Tells the path probes which holders to test.
     pub(super) fn publish_watched(&self) {
         let watched = self.responder.watched();

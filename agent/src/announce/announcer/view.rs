@@ -4,7 +4,7 @@
 
 use super::{Announcer, now};
 use crate::announce::assignments::Changes;
-use crate::announce::role::Freshness;
+use crate::announce::role::{Freshness, replaces_dead_nodes};
 use crate::announce::signature::NodeId;
 use crate::announce::standby::{Hosts, Node};
 use fairlead_proto::view::NodeView;
@@ -81,6 +81,7 @@ impl Announcer {
         }
         if !changes.addresses.is_empty() {
             self.publish_unserved();
+            self.publish_hook();
             self.publish_links();
         }
         if self.assignments.is_empty() {
@@ -101,15 +102,28 @@ impl Announcer {
         })
     }
 
+    /// Exports or withdraws the Routed addresses for which this node is a successor, after a change of the verdicts.
+    pub(super) fn follow_verdicts(&mut self) {
+        let own = &self.context.node_name;
+        let routed =
+            self.assignments.iter().filter(|it| it.assignment.routed && it.assignment.successors.contains(own));
+        let addresses: Vec<IpAddr> = routed.map(|assigned| assigned.ip).collect();
+        for ip in addresses {
+            // No server is sending changes, so the rules of any revision are the current ones.
+            self.follow_assignment(ip, Pending { revision: 1, freshness: Freshness::MayBeStale });
+        }
+    }
+
     /// Follows a change of the assignment of `ip`. What has to wait for its rules is recorded as `pending`.
     fn follow_assignment(&mut self, ip: IpAddr, pending: Pending) {
         let own = &self.context.node_name;
         let assignment = self.assignments.get(ip);
-        let is_assigned = assignment.is_some_and(|assignment| assignment.nodes.contains(own));
+        let is_replacement = assignment.is_some_and(|assignment| replaces_dead_nodes(own, assignment, &self.verdicts));
+        let is_assigned = is_replacement || assignment.is_some_and(|assignment| assignment.nodes.contains(own));
         let is_successor = assignment.is_some_and(|assignment| assignment.successors.contains(own));
         let is_routed = assignment.is_some_and(|assignment| assignment.routed);
         // A successor may take over at any time, so it needs the rules too. One that had a role has them already.
-        let is_new_successor = is_successor && !self.responder.has_role(ip);
+        let is_new_successor = is_successor && !is_routed && !self.responder.has_role(ip);
         let needs_rules = is_assigned || is_new_successor;
 
         // For the responder, a Routed address is one to give up.

@@ -6,7 +6,7 @@ use super::states::{Announcements, Conflict, Phase, Purpose, StandbyTimer};
 use super::steps::CONFLICT_PROBE_INTERVAL;
 use crate::announce::signature::{Fitness, Signature};
 use crate::announce::takeover::{Candidate, Claim, Evidence, Holder, Reason, Verdict};
-use crate::failover_timers::ownership::CONFLICT_DELAY;
+use crate::failover_timers::ownership::{CONFLICT_DELAY, DOUBT_PERIOD};
 use crate::failover_timers::takeover::SLOW_STAGGER;
 use crate::packet::Mac;
 use std::time::Duration;
@@ -23,6 +23,26 @@ impl Ownership {
             // No node of this cluster answers for a new address, so even a signed claim is a foreign machine's.
             Some(theirs) if !self.role.is_new => self.claimed_by_node(now, claim, theirs),
             _ => self.claimed_by_foreigner(now, claim.mac),
+        }
+    }
+
+    /// An answer without a signature names another node's Ethernet address. A switch with ARP suppression answers like
+    /// that until an announcement corrects it. If the answers outlast the announcements, that host really has the address.
+    pub fn claimed_in_name_of_node(&mut self, now: Duration, mac: Mac) {
+        let is_about_to_announce = match &self.phase {
+            Phase::Probing(probing) => !matches!(probing.purpose, Purpose::FirstUse),
+            Phase::Holding(holding) => !matches!(holding.announcements, Announcements::Done { .. }),
+            // The node was not yet known by its Ethernet address at the first answer.
+            Phase::Conflict(conflict) => !conflict.is_verified && !self.role.is_new && !self.role.has_conflict,
+            _ => false,
+        };
+        if is_about_to_announce {
+            self.suspects_proxy = true;
+            return;
+        }
+        self.claimed_by_foreigner(now, mac);
+        if let Phase::Conflict(conflict) = &mut self.phase {
+            conflict.is_verified = true;
         }
     }
 
@@ -104,7 +124,14 @@ impl Ownership {
         match &mut self.phase {
             Phase::Holding(_) | Phase::Probing(_) | Phase::Unused(_) => {
                 let due = now + CONFLICT_PROBE_INTERVAL;
-                self.phase = Phase::Conflict(Conflict { mac, since: now, heard_at: now, unanswered: 0, due });
+                self.phase = Phase::Conflict(Conflict {
+                    mac,
+                    since: now,
+                    heard_at: now,
+                    unanswered: 0,
+                    due,
+                    is_verified: false,
+                });
             }
             Phase::Conflict(conflict) => {
                 let is_known = now >= conflict.since + CONFLICT_DELAY;
@@ -208,6 +235,7 @@ impl Ownership {
         match &mut self.phase {
             Phase::Holding(holding) if !self.role.successors.is_empty() => {
                 self.doubted_at = Some(now);
+                holding.reminder_at = holding.reminder_at.max(now + DOUBT_PERIOD);
                 holding.announcements = match holding.announcements {
                     Announcements::Done { .. } => Announcements::Done { search_at: Some(now) },
                     Announcements::Sending { .. } | Announcements::Withheld { .. } => {

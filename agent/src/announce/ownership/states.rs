@@ -206,6 +206,8 @@ pub struct Holding {
     pub since: Duration,
     pub caches: NeighborCaches,
     pub announcements: Announcements,
+    /// When a single announcement follows a complete series, for neighbors that have missed it.
+    pub reminder_at: Duration,
 }
 
 /// What neighbors had cached for the address when this node began to answer.
@@ -240,6 +242,8 @@ pub struct HandingOver {
 pub struct Conflict {
     /// The foreign machine that was heard first.
     pub mac: Mac,
+    /// Whether an answer in a node's name is known not to come from a switch.
+    pub is_verified: bool,
     /// When a foreign machine first answered.
     pub since: Duration,
     /// When one last answered.

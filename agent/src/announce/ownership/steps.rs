@@ -16,6 +16,9 @@ const ARP_ANNOUNCE_INTERVAL: Duration = Duration::from_secs(2);
 /// Minimum time from one announcement to the first of another series, and between those of NDP. RFC 4861, section
 /// 7.2.6, allows three, at least 1 s apart.
 const ANNOUNCEMENT_SPACING: Duration = Duration::from_millis(1_050);
+/// The limits of the pause before a reminder, in search intervals. Those are seconds, unless the node has many addresses.
+const MIN_REMINDER_SPACING: u32 = 3;
+const MAX_REMINDER_SPACING: u32 = 30;
 /// Minimum time between two series after conflicts with a foreign machine: DEFEND_INTERVAL of RFC 5227.
 const DEFEND_INTERVAL: Duration = Duration::from_secs(10);
 /// Interval between the probes of a foreign machine that is not known to stay, or has missed a probe. It is short so
@@ -83,7 +86,7 @@ impl Ownership {
                 StandbyTimer::Dispute { due } => Some(Step::silent(due)),
             },
             Phase::Probing(probing) => Some(next_of_probing(probing)),
-            Phase::Holding(holding) => next_of_holding(holding, self.family),
+            Phase::Holding(holding) => Some(next_of_holding(holding, self.family)),
             Phase::HandingOver(handing_over) => Some(Step::silent(handing_over.until)),
             Phase::Conflict(conflict) if conflict.unanswered < CONFLICT_PROBES => {
                 Some(Step::sending(Outgoing::Search, conflict.due))
@@ -117,6 +120,11 @@ impl Ownership {
                     return None;
                 }
                 Announcements::Sending { sent, .. } => self.count_announcement(sent + 1, surroundings),
+                Announcements::Done { .. } if outgoing != Some(Outgoing::Search) => {
+                    schedule_reminder(holding, surroundings);
+                    // A node that hears nobody would not have heard of another holder either.
+                    return outgoing.filter(|_| surroundings.is_connected || self.is_settled());
+                }
                 Announcements::Withheld { .. } | Announcements::Done { .. } => return self.search(surroundings),
             },
             Phase::HandingOver(_) => self.stand_by_for_owner(now),
@@ -141,6 +149,7 @@ impl Ownership {
             // The servers know nothing of this, and clients still send to the former holder.
             self.doubted_at = Some(now);
             self.announce(now);
+            self.has_displaced_live_holder = !matches!(reason, Reason::HostSilent | Reason::Unanswered);
             if reason == Reason::PathFailed {
                 self.distrust.raise(now);
             }
@@ -167,6 +176,7 @@ impl Ownership {
         self.announce_after = now + ANNOUNCEMENT_SPACING;
         let search_at = self.search_unless_settled(now + surroundings.search_interval);
         let Phase::Holding(holding) = &mut self.phase else { return };
+        schedule_reminder(holding, surroundings);
         holding.announcements = match pause_after(sent, self.family) {
             Some(pause) => Announcements::Sending { sent, due: now + pause },
             None => Announcements::Done { search_at },
@@ -187,6 +197,7 @@ impl Ownership {
             // Taking over from that owner too makes this node report its takeover again.
             self.term = self.role.term().next();
         }
+        let verifies_proxy = std::mem::take(&mut self.suspects_proxy);
         let next_search = self.search_unless_settled(now + search_interval);
         let Phase::Holding(holding) = &mut self.phase else { return None };
         if let Announcements::Withheld { search_at } = &mut holding.announcements {
@@ -200,8 +211,17 @@ impl Ownership {
             holding.announcements = Announcements::Done { search_at: next_search };
         }
         // A confirmation may have arrived since this search was scheduled.
-        if self.is_settled() { None } else { Some(Outgoing::Search) }
+        if self.is_settled() && !verifies_proxy { None } else { Some(Outgoing::Search) }
     }
+}
+
+/// The pause is half the time for which the address has been held, so a neighbor that was away is told soon after it
+/// returns.
+fn schedule_reminder(holding: &mut Holding, surroundings: Surroundings) {
+    let Surroundings { now, search_interval, .. } = surroundings;
+    let pause = now.saturating_sub(holding.since) / 2;
+    holding.reminder_at =
+        now + pause.clamp(search_interval * MIN_REMINDER_SPACING, search_interval * MAX_REMINDER_SPACING);
 }
 
 fn next_of_probing(probing: &Probing) -> Step {
@@ -214,10 +234,11 @@ fn next_of_probing(probing: &Probing) -> Step {
     }
 }
 
-fn next_of_holding(holding: &Holding, family: Family) -> Option<Step> {
-    let step = match holding.announcements {
+fn next_of_holding(holding: &Holding, family: Family) -> Step {
+    match holding.announcements {
         Announcements::Withheld { search_at } => Step::sending(Outgoing::Search, search_at),
-        Announcements::Done { search_at } => Step::sending(Outgoing::Search, search_at?),
+        Announcements::Done { search_at: Some(at) } if at <= holding.reminder_at => Step::sending(Outgoing::Search, at),
+        Announcements::Done { .. } => Step::sending(Outgoing::Repetition { is_reply: false }, holding.reminder_at),
         Announcements::Sending { sent: 0, due } if holding.caches == NeighborCaches::MayBeStale => {
             Step::sending(Outgoing::Announcement, due)
         }
@@ -226,8 +247,7 @@ fn next_of_holding(holding: &Holding, family: Family) -> Option<Step> {
             let is_reply = family == Family::V4 && sent == 1;
             Step::sending(Outgoing::Repetition { is_reply }, due)
         }
-    };
-    Some(step)
+    }
 }
 
 /// Returns the pause after `sent` announcements of a series, or `None` if the series is complete.

@@ -15,7 +15,7 @@ fn ms(count: u64) -> Duration {
 /// The role of `own`, for an address that n1 owns with the successors n2 and n3.
 fn role(own: &str) -> Role {
     let (own, owner, successors) = (NodeId::new(own), NodeId::new("n1"), ["n2", "n3"].map(NodeId::new).into());
-    Role { own, owner, successors, generation: 5, is_new: false, has_conflict: false }
+    Role { own, owner, successors, backups: Vec::new(), generation: 5, is_new: false, has_conflict: false }
 }
 
 fn claim(node: &str, generation: u64, takeovers: u16) -> Claim {
@@ -57,7 +57,7 @@ fn settled_owner() -> Ownership {
 
 #[test]
 fn announcements_follow_rfc_5227_and_rfc_4861() {
-    let sent = |family| run(&mut Ownership::new(ms(0), role("n1"), family, Fresh), 60_000);
+    let sent = |family| run(&mut Ownership::new(ms(0), role("n1"), family, Fresh), 5_000);
     let [request, reply] = [false, true].map(|is_reply| Repetition { is_reply });
     assert_eq!(sent(Family::V4), [(0, Probe), (50, Announcement), (50, reply), (2_050, request)]);
     assert_eq!(sent(Family::V6), [(0, Probe), (50, Announcement), (1_100, request), (2_150, request)]);
@@ -70,7 +70,39 @@ fn new_address_is_probed_and_answered_only_after_the_servers_know() {
     assert_eq!((ownership.observation(), ownership.signature(Fitness::Fit)), (Some(Observation::Unused), None));
     ownership.assigned(ms(3_000), role("n1"), Fresh);
     assert!(ownership.is_settled() && ownership.observation().is_none());
-    assert_eq!(run(&mut ownership, 60_000).len(), 3);
+    assert_eq!(run(&mut ownership, 8_000 - 1).len(), 3);
+}
+
+#[test]
+fn holder_reminds_its_neighbors_ever_more_rarely() {
+    let sent = run(&mut Ownership::new(ms(0), role("n1"), Family::V4, Fresh), 130_000);
+    assert_eq!(Vec::from_iter(sent[4..].iter().map(|(at, _)| at / 1_000)), [5, 8, 12, 18, 27, 40, 60, 90, 120]);
+}
+
+#[test]
+fn answer_in_the_name_of_a_node_is_a_conflict_only_if_it_outlasts_the_announcements() {
+    let mut ownership = Ownership::new(ms(0), role("n1"), Family::V4, Fresh);
+    run(&mut ownership, 0);
+    ownership.claimed_in_name_of_node(ms(1), FOREIGN);
+    let sent = run(&mut ownership, 3_050);
+    assert_eq!((sent[0], sent[3]), ((50, Announcement), (3_050, Search)));
+    for now in (3_051..6_000).step_by(250) {
+        run(&mut ownership, now);
+        ownership.claimed_in_name_of_node(ms(now), FOREIGN);
+    }
+    assert_eq!(ownership.observation(), Some(Observation::InUse(FOREIGN)));
+}
+
+#[test]
+fn owner_takes_its_address_back_from_a_backup() {
+    let mut ownership = settled_owner();
+    ownership.assigned(ms(10_000), Role { backups: vec![NodeId::new("n2")], ..role("n1") }, Fresh);
+    ownership.claimed(ms(10_000), claim("n2", 5, 1));
+    for (now, state) in [(11_400, State::Standby), (11_500, State::Holding)] {
+        run(&mut ownership, now);
+        ownership.confirmed(ms(now), ms(now));
+        assert_eq!(ownership.state(), state);
+    }
 }
 
 #[test]

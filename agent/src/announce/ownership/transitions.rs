@@ -54,7 +54,7 @@ impl Ownership {
         }
         self.damping.record_holder(self.role.own, now);
         let announcements = Announcements::Withheld { search_at: now };
-        self.phase = Phase::Holding(Holding { since: now, caches, announcements });
+        self.phase = Phase::Holding(Holding { since: now, caches, announcements, reminder_at: now });
     }
 
     /// Makes a holder start a series of announcements, as soon as the last series allows.
@@ -67,7 +67,7 @@ impl Ownership {
 
     /// Returns `at` as the time of a holder's next search for another, or `None` if it is settled and needs none.
     pub(super) fn search_unless_settled(&self, at: Duration) -> Option<Duration> {
-        if self.is_settled() { None } else { Some(at) }
+        if self.is_settled() && !self.suspects_proxy { None } else { Some(at) }
     }
 }
 
@@ -94,7 +94,7 @@ impl Ownership {
     pub(super) fn is_disputed(&self) -> bool {
         let Phase::Standby(Standby { holder, .. }) = &self.phase else { return false };
         // The servers accept a takeover only from a successor, and only if it came after the present assignment.
-        let is_successor = self.role.successors.contains(&holder.node);
+        let is_successor = self.role.may_keep(holder.node);
         let has_taken_over = holder.signature().is_none_or(|theirs| theirs.term > self.role.term());
         let will_become_owner = is_successor && has_taken_over;
         self.role.is_owner() && !will_become_owner
@@ -103,7 +103,7 @@ impl Ownership {
     /// Returns whether a claim comes from a successor that took over while the servers were away, and serves the
     /// address. When they return, they may choose another owner before they hear of it. Moving again would help nobody.
     pub(super) fn is_rescuer(&self, theirs: Signature) -> bool {
-        theirs.term.takeovers > 0 && theirs.fitness == Fitness::Fit && self.role.successors.contains(&theirs.node)
+        theirs.term.takeovers > 0 && theirs.fitness == Fitness::Fit && self.role.may_keep(theirs.node)
     }
 
     /// If the address is disputed, asks for the confirmation with which the owner takes it back.
@@ -115,6 +115,10 @@ impl Ownership {
         let signature = self.watched().and_then(Holder::signature);
         if signature.is_some_and(|theirs| self.is_rescuer(theirs)) {
             due = due.max(self.assigned_at + RESCUER_PATIENCE);
+        }
+        // A backup that has found fault with this node gets the time to tell the servers.
+        if let Some(backup) = self.watched().filter(|holder| self.role.backups.contains(&holder.node)) {
+            due = due.max(backup.since + NEW_OWNER_PATIENCE);
         }
         if now >= due {
             // Further claims must not postpone the confirmation forever.

@@ -4,10 +4,10 @@ use super::{Responder, Unstable};
 use crate::announce::interfaces::Attachment;
 use crate::announce::ownership::{Outgoing, State, Surroundings};
 use crate::announce::packet::{self, Frame};
-use crate::announce::segment::Probe;
+use crate::announce::segment::Resolution;
 use crate::announce::standby::{Check, Suspect, Work};
-use crate::failover_timers::neighbors::{STALL, WATCH_INTERVAL};
-use crate::failover_timers::takeover::HOST_SILENCE;
+use crate::echo::Echo;
+use crate::failover_timers::hosts::{SILENT_AFTER, STALL, WATCH_INTERVAL};
 use crate::plan::Family;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -23,8 +23,7 @@ const SEARCH_INTERVAL_PER_ADDRESS: Duration = Duration::from_millis(50);
 #[derive(Debug, Default)]
 pub struct Output {
     pub frames: Vec<Frame>,
-    /// The neighbors that get an echo request.
-    pub echoes: Vec<IpAddr>,
+    pub echoes: Vec<Echo>,
 }
 
 impl Responder {
@@ -33,7 +32,7 @@ impl Responder {
     pub fn wake(&mut self, now: Duration, was_suspended: bool) -> bool {
         // Without neighbors to probe, nothing wakes the process and long gaps are normal.
         let was_stalled = self.standby.due().is_some() && now > self.last_run + STALL;
-        let may_be_replaced = self.is_active() && now > self.last_run + HOST_SILENCE;
+        let may_be_replaced = self.is_active() && now > self.last_run + SILENT_AFTER;
         self.last_run = now;
         let was_interrupted = was_stalled || was_suspended;
         if was_interrupted {
@@ -59,15 +58,16 @@ impl Responder {
         [self.addresses.next_due(), self.standby.due(), paced, beat].into_iter().flatten().min()
     }
 
-    /// Returns the packets that are due. Pass the echo replies that have arrived first.
+    /// Returns the packets that are due. The table must have the echo replies that have arrived.
     pub fn poll(&mut self, now: Duration) -> Output {
+        self.read_responses(now);
         self.refresh(now);
         let mut output = Output::default();
 
         // These probes do not wait for the pacer, because a delay would look like silence. `standby` limits their rate.
         let tick = self.standby.tick(now);
-        for probe in tick.probes {
-            output.echoes.push(probe.address);
+        output.echoes = tick.echoes;
+        for probe in tick.resolutions {
             output.frames.extend(self.resolve_neighbor(now, probe));
         }
         for check in tick.checks {
@@ -104,11 +104,8 @@ impl Responder {
         addresses
     }
 
-    /// Returns the ARP request or neighbor solicitation of a probe, if it has one.
-    fn resolve_neighbor(&mut self, now: Duration, probe: Probe) -> Option<Frame> {
-        if !probe.resolves {
-            return None;
-        }
+    /// Returns the ARP request or neighbor solicitation for a neighbor.
+    fn resolve_neighbor(&mut self, now: Duration, probe: Resolution) -> Option<Frame> {
         let mac = self.interfaces.mac(probe.interface)?;
         let source = self.interfaces.source_for(probe.interface, probe.address)?;
         let bytes = packet::request(mac, source, probe.address);

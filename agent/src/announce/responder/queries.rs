@@ -19,6 +19,8 @@ pub struct Observed {
     /// The generation of the assignment that it concerns. The servers ignore it once there is a later one.
     pub generation: u64,
     pub observation: Observation,
+    /// See [`Ownership::has_displaced_primary`].
+    pub has_displaced_primary: bool,
 }
 
 /// For the announcer.
@@ -67,7 +69,8 @@ impl Responder {
                 Observation::InUse(_) => true,
             };
             let generation = address.ownership.role().generation;
-            is_sound.then_some(Observed { ip, generation, observation })
+            let has_displaced_primary = address.ownership.has_displaced_primary();
+            is_sound.then_some(Observed { ip, generation, observation, has_displaced_primary })
         })
     }
 

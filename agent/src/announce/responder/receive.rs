@@ -3,7 +3,7 @@
 use super::Responder;
 use crate::announce::ownership::Ownership;
 use crate::announce::packet::{self, Frame, Message, Query};
-use crate::announce::segment::{Response, SegmentId};
+use crate::announce::segment::SegmentId;
 use crate::announce::takeover::{Claim, Holder};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -36,25 +36,15 @@ impl Responder {
         replies
     }
 
-    /// Records an echo reply.
-    pub fn receive_echo(&mut self, now: Duration, address: IpAddr) {
-        // The reply does not tell its interface. Segments that do not know the address ignore it.
-        let ids: Vec<SegmentId> = self.standby.segments().map(|(id, _)| id).collect();
-        for id in ids {
-            self.hear(now, id, address, Response::Echo);
-        }
-    }
-
-    /// Records the response of a neighbor to a probe.
-    fn hear(&mut self, now: Duration, id: SegmentId, neighbor: IpAddr, response: Response) {
-        let Some(segment) = self.standby.segment_mut(id) else { return };
-        let has_rejoined = segment.hear(neighbor, response, now);
-        if !has_rejoined {
+    /// Acts on the neighbors' responses that the table has gained.
+    pub(super) fn read_responses(&mut self, now: Duration) {
+        let rejoined = self.standby.read_responses(now);
+        if rejoined.is_empty() {
             return;
         }
         // Another node may have taken over during the outage. On standby, the checks of the holder find that out.
         self.addresses.modify_all(|ip, address| {
-            let is_affected = address.segments(ip).any(|segment| segment == id);
+            let is_affected = address.segments(ip).any(|segment| rejoined.contains(&segment));
             if is_affected && address.ownership.watched().is_none() {
                 address.ownership.interrupted(now);
             }
@@ -64,9 +54,11 @@ impl Responder {
     /// Uses a frame as evidence about its segment: an answer is a sign of life, and any host that asks can be a witness.
     fn note_neighbor(&mut self, now: Duration, interface: u32, message: &Message) {
         if message.is_answer
+            && message.signature.is_none()
             && let Some(neighbor) = message.claimed
         {
-            self.hear(now, SegmentId::new(interface, neighbor), neighbor, Response::Resolution);
+            self.standby.resolved(now, SegmentId::new(interface, neighbor), neighbor, message.sender);
+            self.read_responses(now);
         }
         let Some(client) = message.query.map(Query::source) else { return };
         // A LoadBalancer address moves between hosts, and refuses echo requests.
@@ -84,6 +76,10 @@ impl Responder {
         }
         let is_announcement = message.claimed.is_some() && !message.is_answer;
         let claim = Claim { interface, mac: message.sender, signature: message.signature, is_announcement };
+        if message.is_answer && message.signature.is_none() && self.standby.is_node(message.sender) {
+            self.addresses.modify(ip, |address| address.ownership.claimed_in_name_of_node(now, message.sender));
+            return;
+        }
         let mut has_become_unfit = false;
         self.addresses.modify(ip, |address| {
             let was_unfit = has_unfit_holder(&address.ownership);

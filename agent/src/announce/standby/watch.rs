@@ -3,7 +3,7 @@
 use super::Check;
 use crate::announce::segment::Segment;
 use crate::announce::takeover::Evidence;
-use crate::failover_timers::neighbors::WATCH_INTERVAL;
+use crate::failover_timers::hosts::WATCH_INTERVAL;
 use crate::packet::Mac;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -24,6 +24,9 @@ pub struct Watch {
     pub addresses: BTreeMap<IpAddr, u32>,
     /// Its Ethernet address, once it has been heard.
     pub mac: Option<Mac>,
+    /// The Ethernet address in an unsigned answer to the last check. A switch that answers a broadcast does not pass it
+    /// on, so the next check goes there.
+    pub(super) named_by_proxy: Option<Mac>,
     /// Its own address on the segment.
     pub(super) host: Option<IpAddr>,
     /// The usual interval between the probes of its host.
@@ -65,7 +68,8 @@ impl Watch {
                 return None;
             }
         }
-        let check = Check { interface, address: self.next_address()?, destination: self.destination() };
+        let destination = self.named_by_proxy.take().filter(|_| self.unanswered > 0).or(self.destination());
+        let check = Check { interface, address: self.next_address()?, destination };
         if self.unanswered == 0 {
             self.unanswered_since = now;
         }
@@ -130,8 +134,8 @@ impl Watch {
         let has_missed_checks = self.unanswered >= MIN_CHECKS;
         Evidence {
             has_host: self.host.is_some(),
-            host_heard_at: self.host.and_then(|host| segment.heard_at(host)),
-            host_silence: self.host.and_then(|host| segment.silence(host, now)),
+            host_heard_at: self.host.and_then(|host| segment.record(host).heard_at),
+            host_silence: self.host.and_then(|host| segment.witnessed(segment.record(host).own_silence(), now)),
             unanswered: if has_missed_checks { now.saturating_sub(self.unanswered_since) } else { Duration::ZERO },
             is_connected: segment.is_connected(now),
             reaches_gateway: segment.reaches_gateway(now),

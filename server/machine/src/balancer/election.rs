@@ -6,10 +6,11 @@
 use crate::State;
 use crate::balancer_index::entries::{self, Announcer};
 use crate::endpoint_hosts::{Counts, EndpointHosts};
-use crate::version::{FALSE_ALARMS_VERSION, TAKEOVER_VERSION};
+use crate::version::{FALLBACKS_VERSION, FALSE_ALARMS_VERSION, TAKEOVER_VERSION};
 use fairlead_proto::model::pool::{MAX_ROUTED_NODES, ROUTED};
 use fairlead_proto::model::{Key, ObjectRef, annotations};
 use fairlead_proto::v1::{AddressAssignment, AddressPoolSpec, Kind};
+use std::cmp::Reverse;
 use std::net::IpAddr;
 
 /// The choice of nodes for one address.
@@ -19,7 +20,9 @@ pub(super) struct Election<'a> {
     /// The preferred nodes of the first holder by name that has any, or else the pool's.
     pub preferred: Vec<String>,
     spec: &'a AddressPoolSpec,
-    routed: bool,
+    pub routed: bool,
+    /// Whether the address hook attaches the address. That is assumed if any of the pool's nodes has a hook.
+    needs_hook: bool,
     holders: Vec<Holder>,
 }
 
@@ -31,9 +34,9 @@ struct Holder {
     local_endpoints: Option<EndpointHosts>,
 }
 
-/// Whether a node's own report of the Services that it cannot serve counts against it.
+/// Whether it counts against a node that it reports unserved Services, or has only backup endpoints.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Reports {
+enum Drawbacks {
     Counted,
     Ignored,
 }
@@ -49,6 +52,8 @@ pub(super) struct Fitness {
     pub drained: bool,
     /// A Local holder has only terminating endpoints on the node.
     pub terminating: bool,
+    /// A Local holder has only backup endpoints on the node, the best of which has this priority.
+    pub backup: Option<Reverse<i32>>,
 }
 
 /// The sort key of a node. Lower is better, and earlier fields weigh more.
@@ -78,14 +83,10 @@ impl<'a> Election<'a> {
             holders.iter().map(|object| (&object.metadata().name, annotations::preferred_nodes(object.metadata())));
         let own_list = lists.filter(|(_, nodes)| !nodes.is_empty()).min();
         let preferred = own_list.map_or_else(|| spec.preferred_nodes.clone(), |(_, nodes)| nodes);
-        Self {
-            state,
-            address,
-            preferred,
-            spec,
-            routed: spec.mode == ROUTED,
-            holders: holders.iter().map(holder).collect(),
-        }
+        let routed = spec.mode == ROUTED;
+        let has_hook = |(_, node): (&str, &Announcer)| node.address_hook == Some(true) && selects(spec, node);
+        let needs_hook = routed && spec.single_owner && state.balancers().announcers().any(has_hook);
+        Self { state, address, preferred, spec, routed, needs_hook, holders: holders.iter().map(holder).collect() }
     }
 
     /// Returns the nodes that are not drained, and to which no other is superior.
@@ -114,8 +115,12 @@ impl<'a> Election<'a> {
         let rank = |(name, node): (&'a str, &'a Announcer)| {
             let is_new = !current.nodes.iter().any(|own| own == name);
             let is_last_resort = !is_new && !self.routed && current.last_resort;
-            let reports = if is_last_resort { Reports::Ignored } else { Reports::Counted };
-            let fitness = self.weigh(name, node, reports).filter(|fitness| !(is_new && fitness.drained))?;
+            let drawbacks = if is_last_resort { Drawbacks::Ignored } else { Drawbacks::Counted };
+            let fitness = if !is_new && self.waits_for(name, node) {
+                Fitness::default()
+            } else {
+                self.weigh(name, node, drawbacks).filter(|fitness| !(is_new && fitness.drained))?
+            };
             Some(Rank {
                 fitness,
                 is_new,
@@ -142,15 +147,37 @@ impl<'a> Election<'a> {
 
     /// Returns the fitness of a node, or `None` if it cannot announce the address.
     pub(super) fn fitness(&self, name: &str, node: &Announcer) -> Option<Fitness> {
-        self.weigh(name, node, Reports::Counted)
+        self.weigh(name, node, Drawbacks::Counted)
     }
 
-    fn weigh(&self, name: &str, node: &Announcer, reports: Reports) -> Option<Fitness> {
+    /// Returns whether a node keeps the address through a silence of its host, until it has reported its pods again.
+    /// The move of a Routed address cuts its connections, which no return of the host would undo.
+    fn waits_for(&self, name: &str, node: &Announcer) -> bool {
+        if !self.routed || node.drained || self.state.machine_version() < FALLBACKS_VERSION {
+            return false;
+        }
+        let is_unreported = |holder| self.counts(holder, name).is_some_and(|counts| counts.unreachable > 0);
+        self.state.may_return(name) || (self.state.is_live(name) && self.holders.iter().any(is_unreported))
+    }
+
+    /// Returns the [`Fitness::backup`] of a node.
+    pub(super) fn backup_tier(&self, name: &str) -> Option<Reverse<i32>> {
+        self.fitness(name, self.state.balancers().announcer(name)?)?.backup
+    }
+
+    /// Returns whether a node has only backup endpoints, while another one looks better.
+    pub(super) fn is_outranked_backup(&self, name: &str) -> bool {
+        self.backup_tier(name).is_some() && !self.fittest_nodes().contains(&name)
+    }
+
+    fn weigh(&self, name: &str, node: &Announcer, drawbacks: Drawbacks) -> Option<Fitness> {
         let spec = self.spec;
         let supports_mode = if self.routed { node.routed } else { node.layer2 };
+        let lacks_hook = self.needs_hook && node.address_hook == Some(false);
         let is_able = supports_mode
+            && !lacks_hook
             && self.state.is_live(name)
-            && spec.node_selector.iter().all(|(label, value)| node.labels.get(label) == Some(value))
+            && selects(spec, node)
             && (spec.interfaces.is_empty() || spec.interfaces.iter().any(|wanted| node.interfaces.contains(wanted)));
         if !is_able {
             return None;
@@ -159,16 +186,21 @@ impl<'a> Election<'a> {
         let mut without_endpoint = 0;
         let mut unserved = 0;
         let mut terminating = false;
+        let mut backup = None;
         for holder in &self.holders {
             if self.lacks_endpoint(holder, name, node) {
                 without_endpoint += 1;
                 unserved += 1;
                 continue;
             }
-            if reports == Reports::Counted && node.fails(&holder.name) {
+            if drawbacks == Drawbacks::Counted && node.fails(&holder.name) {
                 unserved += 1;
             }
-            terminating |= self.counts(holder, name).is_some_and(|counts| counts.ready == 0);
+            if let Some(counts) = self.counts(holder, name).filter(|counts| counts.ready == 0) {
+                let tier = best_backup(&counts, node);
+                terminating |= tier.is_none();
+                backup = backup.max(tier);
+            }
         }
         let serves_none = without_endpoint == self.holders.len();
         if without_endpoint > 0 && (serves_none || !self.may_serve_some()) {
@@ -179,6 +211,7 @@ impl<'a> Election<'a> {
             unserved: unserved.min(self.max_unserved()),
             drained: node.drained,
             terminating: terminating && self.state.machine_version() >= TAKEOVER_VERSION,
+            backup: backup.filter(|_| drawbacks == Drawbacks::Counted),
         })
     }
 
@@ -195,7 +228,7 @@ impl<'a> Election<'a> {
         // node.
         let counts_terminating = self.state.machine_version() >= TAKEOVER_VERSION || node.drained;
         let has_terminating = counts_terminating && counts.serving > 0;
-        counts.ready == 0 && !has_terminating
+        counts.ready == 0 && !has_terminating && best_backup(&counts, node).is_none()
     }
 
     /// Returns the holders, in order, that lack an endpoint on one of these nodes.
@@ -217,4 +250,15 @@ impl<'a> Election<'a> {
         let Some(node) = self.state.balancers().announcer(name) else { return false };
         self.holders.iter().any(|holder| node.fails(&holder.name))
     }
+}
+
+/// Returns whether a pool's `nodeSelector` matches a node.
+fn selects(spec: &AddressPoolSpec, node: &Announcer) -> bool {
+    spec.node_selector.iter().all(|(label, value)| node.labels.get(label) == Some(value))
+}
+
+/// Returns the highest priority among a node's backup endpoints, if its agent would use them.
+fn best_backup(counts: &Counts, node: &Announcer) -> Option<Reverse<i32>> {
+    let priority = counts.backups.keys().next_back()?;
+    node.fallbacks.then_some(Reverse(*priority))
 }

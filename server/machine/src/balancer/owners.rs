@@ -4,7 +4,7 @@ use super::election::Election;
 use super::successors;
 use crate::State;
 use crate::balancer_index::entries::Announcer;
-use crate::version::{FALSE_ALARMS_VERSION, TAKEOVER_VERSION};
+use crate::version::{FALLBACKS_VERSION, FALSE_ALARMS_VERSION, TAKEOVER_VERSION};
 use fairlead_proto::model::ObjectRef;
 use fairlead_proto::model::pool::ROUTED;
 use fairlead_proto::v1::{AddressAssignment, FormerOwner};
@@ -36,11 +36,21 @@ pub(super) fn assignment(
     let nodes = election.nodes(current, witnesses);
     let routed = spec.mode == ROUTED;
     let mut assignment = if routed || state.machine_version() < TAKEOVER_VERSION {
-        AddressAssignment { nodes, ..AddressAssignment::default() }
+        let mut assignment = AddressAssignment { nodes, ..AddressAssignment::default() };
+        if current.routed {
+            assignment.generation = current.generation;
+            assignment.successors.clone_from(&current.successors);
+        }
+        assignment.successors = successors::choose(&election, &assignment);
+        assignment
     } else {
         let mut assignment = with_owner(state, current, nodes);
         assignment.successors = successors::choose(&election, &assignment);
-        assignment.last_resort &= assignment.nodes.iter().any(|owner| election.is_unserved_on(owner));
+        let owners_tier = assignment.nodes.first().and_then(|owner| election.backup_tier(owner));
+        let backups = assignment.successors.iter().filter(|name| election.backup_tier(name) > owners_tier);
+        assignment.backups = backups.cloned().collect();
+        let looks_worse = |owner: &String| election.is_unserved_on(owner) || election.is_outranked_backup(owner);
+        assignment.last_resort = assignment.last_resort && assignment.nodes.iter().any(looks_worse);
         assignment
     };
     assignment.services_without_endpoint = election.holders_without_endpoint(&assignment.nodes);
@@ -61,7 +71,18 @@ pub(crate) fn taken_over(
     assignment.successors.retain(|name| name != successor);
     assignment.successors.extend(current.nodes.iter().cloned());
     let fails_a_holder = |node: &Announcer| holders.iter().any(|object| node.fails(&object.key().path()));
-    assignment.last_resort = state.balancers().announcer(successor).is_some_and(fails_a_holder);
+    let is_backup = current.backups.iter().any(|name| name == successor);
+    assignment.last_resort = is_backup || state.balancers().announcer(successor).is_some_and(fails_a_holder);
+    assignment
+}
+
+/// Returns the assignment after a node without servers has run its address hook. A successor keeps the address. In any
+/// case, the new generation makes the owner run its own hook again.
+pub(crate) fn attached_by(state: &State, current: &AddressAssignment, node: &str) -> AddressAssignment {
+    let mut assignment = AddressAssignment { generation: state.revision().saturating_add(1), ..current.clone() };
+    if current.successors.iter().any(|name| name == node) {
+        assignment.nodes = vec![node.to_owned()];
+    }
     assignment
 }
 
@@ -110,6 +131,15 @@ pub(super) fn affected_addresses(state: &State, node: &str) -> Vec<IpAddr> {
     let index = state.balancers();
     let announced_by = |name| index.announced_by(name, false).chain(index.announced_by(name, true));
     let mut addresses: Vec<IpAddr> = announced_by(node).chain(index.succeeded_by(node)).collect();
+    if state.machine_version() >= FALLBACKS_VERSION {
+        // Any node may have better endpoints than a backup, or be the first or the last to have an address hook.
+        addresses.extend(index.all_local_addresses());
+        for (name, pool) in state.address_pools() {
+            if pool.spec.as_ref().is_some_and(|spec| spec.mode == ROUTED) {
+                addresses.extend(index.assigned_from(name));
+            }
+        }
+    }
     let Some(candidate) = index.announcer(node).filter(|announcer| !announcer.drained && state.is_live(node)) else {
         return addresses;
     };

@@ -3,11 +3,12 @@
 //! Invariant: pools overlap neither each other nor a Service range, and each contains the addresses it has assigned.
 
 use crate::balancer_index::entries::User;
-use crate::{State, outcome};
+use crate::{State, hosts, outcome};
 use fairlead_proto::internal::v1::Rejection;
+use fairlead_proto::model::host::stored_report;
 use fairlead_proto::model::pool::{self, AddressRange};
 use fairlead_proto::model::{Invalid, Key};
-use fairlead_proto::v1::{AddressPool, AddressPoolStatus, Kind};
+use fairlead_proto::v1::{AddressPool, AddressPoolSpec, AddressPoolStatus, Kind};
 use std::net::IpAddr;
 
 /// Maximum number of AddressPools.
@@ -24,7 +25,7 @@ pub(crate) fn complete(state: &State, key: &Key, new: &mut AddressPool) -> Resul
     let ranges = pool::parse_addresses(&spec.addresses).map_err(|problems| outcome::invalid(key, &problems))?;
     let mut problems = Vec::new();
     for (index, (entry, range)) in spec.addresses.iter().zip(&ranges).enumerate() {
-        let detail = find_overlap(state, &key.name, *range).or_else(|| find_host(state, &key.name, *range));
+        let detail = find_overlap(state, &key.name, *range).or_else(|| find_host(state, &key.name, spec, *range));
         problems.extend(detail.map(|detail| Invalid::invalid(format!("spec.addresses[{index}]"), entry, &detail)));
     }
     let is_dropped = |address: &IpAddr| !ranges.iter().any(|range| range.contains(*address));
@@ -93,9 +94,14 @@ fn find_overlap(state: &State, name: &str, range: AddressRange) -> Option<String
 
 /// Describes a host whose own address `range` would add to the pool. An address that a host took after it was added
 /// does not prevent updates; it is only skipped.
-fn find_host(state: &State, name: &str, range: AddressRange) -> Option<String> {
+fn find_host(state: &State, name: &str, spec: &AddressPoolSpec, range: AddressRange) -> Option<String> {
+    let is_floating = |host: &str, address: IpAddr| {
+        let secondary = state.node(host).map(stored_report).unwrap_or_default().addresses;
+        hosts::has_floating_addresses(state, spec) && secondary.contains(&address.to_string())
+    };
     state.balancers().users_in(range).find_map(|(address, user)| {
         let (role, host) = match user {
+            User::Node(host) if is_floating(host, address) => return None,
             User::Node(host) => ("node", host),
             User::Server(host) => ("server", host),
             User::Holder(_) | User::External(_) => return None,

@@ -1,4 +1,4 @@
-//! Chooses the nodes that stand by for a Layer2 address.
+//! Chooses the nodes that stand by for an address.
 //!
 //! A change of the list rewrites the address's Services, so successors stay for as long as they are eligible. A
 //! successor probes the owner all the time, so new ones are chosen by owner: a node then stands by for few owners,
@@ -8,20 +8,32 @@ use super::election::{Election, Fitness};
 use crate::balancer_index::entries::Announcer;
 use fairlead_proto::model::pool::MAX_SUCCESSORS;
 use fairlead_proto::v1::AddressAssignment;
+use std::collections::BTreeSet;
 
 /// Returns the successors for an assignment that has its new owner and its old successors. Nodes that can serve the
-/// most holders come first, and among those the preferred ones.
+/// most holders come first, among those the ones whose endpoints have the highest priority, and then the preferred ones.
 pub(super) fn choose(election: &Election<'_>, assignment: &AddressAssignment) -> Vec<String> {
     let index = election.state.balancers();
     let Some(owner) = assignment.nodes.first() else { return Vec::new() };
-    let outside_subnet = index.announcer(owner).is_none_or(|node| !node.has_subnet(election.address));
+    let has_subnet = index.announcer(owner).is_some_and(|node| node.has_subnet(election.address));
+    let outside_subnet = !election.routed && !has_subnet;
     let address = election.address.to_string();
+
+    // A node that is drained or has only terminating endpoints would have to pass the address on at once.
+    let best = Fitness { outside_subnet, ..Fitness::default() };
+    let is_lesser = |fitness: &Fitness| *fitness != best && best == Fitness { unserved: 0, backup: None, ..*fitness };
+    // This visits every node, so it runs only if the best ones do not fill the list.
+    let lesser = std::iter::once_with(|| {
+        let all = index.announcers().filter_map(|(name, node)| election.fitness(name, node));
+        all.filter(is_lesser).collect::<BTreeSet<Fitness>>()
+    });
+
     let mut chosen: Vec<String> = Vec::new();
-    for unserved in 0..=election.max_unserved() {
-        // A node that is drained or has only terminating endpoints would have to pass the address on at once.
-        let wanted = Some(Fitness { outside_subnet, unserved, ..Fitness::default() });
+    for wanted in std::iter::once(best).chain(lesser.flatten()) {
         let is_eligible = |(name, node): &(&str, &Announcer)| {
-            node.takeover && name != owner && election.fitness(name, node) == wanted
+            let can_take_over = if election.routed { node.fallbacks } else { node.takeover };
+            let is_owner = assignment.nodes.iter().any(|owner| owner == name);
+            can_take_over && !is_owner && election.fitness(name, node) == Some(wanted)
         };
         let not_preferred = assignment.successors.iter().filter(|name| !election.preferred.contains(name));
         let in_order = election.preferred.iter().chain(not_preferred);

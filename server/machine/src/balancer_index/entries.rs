@@ -31,6 +31,9 @@ pub(crate) struct Announcer {
     pub routed: bool,
     pub drained: bool,
     pub takeover: bool,
+    pub fallbacks: bool,
+    /// Whether the host has an address hook, if its agent has said so.
+    pub address_hook: Option<bool>,
     /// The Services that the node cannot serve, as `namespace/name` and in order.
     pub unserved: Vec<String>,
     pub labels: BTreeMap<String, String>,
@@ -132,6 +135,8 @@ fn node_entries(name: &str, node: &Node) -> BTreeSet<Entry> {
             routed: support.routed,
             drained: derive::is_draining(node),
             takeover: support.takeover,
+            fallbacks: support.fallbacks,
+            address_hook: support.address_hook,
             unserved: support.unserved_services.clone(),
             labels: node.metadata.as_ref().map(|metadata| metadata.labels.clone()).unwrap_or_default(),
             interfaces: support.interfaces.iter().map(|interface| interface.name.clone()).collect(),

@@ -217,6 +217,12 @@ impl BalancerIndex {
         })
     }
 
+    /// Returns the addresses of all Services whose `externalTrafficPolicy` is Local.
+    pub(crate) fn all_local_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let entries = self.starting_at(Entry::Local(lowest_key(), LOWEST_ADDRESS));
+        entries.map_while(|entry| if let Entry::Local(_, address) = entry { Some(*address) } else { None })
+    }
+
     pub(crate) fn vacant(&self) -> impl Iterator<Item = IpAddr> {
         let entries = self.starting_at(Entry::Vacant(LOWEST_ADDRESS));
         entries.map_while(|entry| if let Entry::Vacant(address) = entry { Some(*address) } else { None })

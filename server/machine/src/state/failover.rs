@@ -45,6 +45,11 @@ impl State {
         self.lease(node).filter(|lease| lease.expired).map(|lease| lease.outage())
     }
 
+    /// Returns whether a node's lease has expired because its host is silent, and the host is not yet dead.
+    pub(crate) fn may_return(&self, node: &str) -> bool {
+        self.lease(node).is_some_and(|lease| lease.may_return)
+    }
+
     /// Returns the name of the AddressPool that contains `address`.
     #[must_use]
     pub fn address_pool_at(&self, address: IpAddr) -> Option<&str> {

@@ -7,6 +7,7 @@ mod derivation_upgrade;
 mod dual_stack;
 mod endpoints;
 mod expansion;
+mod fallbacks;
 mod hosts;
 mod large_services;
 mod lifecycle;

@@ -11,7 +11,7 @@ fn annotated(world: &World, kind: Kind, name: &str, annotation: &str, value: &st
     change_metadata(&world.get(kind, name).unwrap(), change)
 }
 
-fn annotate(world: &mut World, kind: Kind, name: &str, annotation: &str, value: &str) {
+pub(super) fn annotate(world: &mut World, kind: Kind, name: &str, annotation: &str, value: &str) {
     world.update(annotated(world, kind, name, annotation, value));
 }
 
@@ -22,7 +22,7 @@ fn cordon(world: &mut World, name: &str, is_cordoned: bool) {
 }
 
 /// Pod `c` is the backup of `a` and `b`. Each is on the node of its own name.
-fn with_backup() -> World {
+pub(super) fn with_backup() -> World {
     let mut world = World::newest();
     world.create(service("web"));
     for (number, name) in (1..).zip(["a", "b", "c"]) {
@@ -34,7 +34,7 @@ fn with_backup() -> World {
 }
 
 /// Returns the pods that some node might send new connections to.
-fn usable(world: &World) -> String {
+pub(super) fn usable(world: &World) -> String {
     let record = world.get(Kind::Endpoints, "web").unwrap();
     let endpoints = record.as_endpoints().unwrap().endpoints.iter();
     endpoints.filter(|it| it.ready || it.serving || (it.unreachable && !it.standby)).map(|it| &*it.pod_name).collect()

@@ -40,7 +40,7 @@ fn owner(world: &World) -> String {
 
 pub(super) fn observation(assignment: &AddressAssignment, observation: AddressObservation) -> AddressReport {
     let AddressAssignment { ip, generation, .. } = assignment.clone();
-    AddressReport { ip, generation, observation: observation.into(), mac: MAC.into() }
+    AddressReport { ip, generation, observation: observation.into(), mac: MAC.into(), holder_answered: false }
 }
 
 pub(super) fn report_from(node: &str, report: AddressReport) -> command::Kind {

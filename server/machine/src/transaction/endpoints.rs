@@ -82,7 +82,8 @@ impl Transaction<'_> {
         if record.derived {
             let twin =
                 matches!(scope, DirtyScope::All).then(|| tiers::endpoints_of_twin(self.state, service)).flatten();
-            tiers::choose_active(service, &mut record, twin.as_ref().and_then(|twin| twin.as_endpoints()).or(old));
+            let previous = twin.as_ref().and_then(|twin| twin.as_endpoints()).or(old);
+            tiers::choose_active(self.state, service, &mut record, previous);
         }
         if record.derived || record.from_slices {
             record = self.with_server_metadata(record, service, old);

@@ -6,8 +6,9 @@ use super::{DirtyScope, Transaction};
 use crate::derive::{self, Rules};
 use crate::ranges::{Stack, family_of};
 use crate::state::Selection;
-use crate::version::{APPLICATIONS_VERSION, FALSE_ALARMS_VERSION, LIMITS_VERSION, TAKEOVER_VERSION};
+use crate::version::{APPLICATIONS_VERSION, FALLBACKS_VERSION, FALSE_ALARMS_VERSION, LIMITS_VERSION, TAKEOVER_VERSION};
 use fairlead_proto::model::ObjectRef;
+use fairlead_proto::model::annotations::PRIORITY;
 use fairlead_proto::v1::{Kind, Pod};
 
 impl Transaction<'_> {
@@ -22,6 +23,10 @@ impl Transaction<'_> {
         }
         if reaches(FALSE_ALARMS_VERSION) {
             self.mark_services_of_pods(derive::is_on_unreachable_host);
+        }
+        if reaches(FALLBACKS_VERSION) {
+            self.mark_services_of_pods(|pod| pod.metadata.iter().any(|it| it.annotations.contains_key(PRIORITY)));
+            self.dirty.pools_changed = true;
         }
         if reaches(LIMITS_VERSION) {
             self.dirty.addresses.extend(self.state.contested_addresses());

@@ -18,6 +18,8 @@ const ENOUGH_OBSERVERS: usize = 3;
 pub(super) enum Purpose {
     /// Does the host respond at all?
     Suspicion,
+    /// Is this silent host dead, because it still does not respond?
+    Death,
     /// Is the agent of this address owner silent while other agents answer? No probes are sent.
     Owner,
     /// Do the endpoints of this silent node still accept connections?
@@ -156,8 +158,9 @@ impl Tally {
         let is_complete =
             self.has_quorum && self.leader.is_some() && self.witnesses.len() == self.check.observers.len();
         let is_final = match (self.check.purpose, verdict) {
-            (_, Verdict::AgentAnswered | Verdict::InService) | (Purpose::Suspicion, Verdict::HostResponded) => true,
-            (Purpose::Suspicion, Verdict::Unreachable) => is_complete || !self.check.is_disputed,
+            (_, Verdict::AgentAnswered | Verdict::InService)
+            | (Purpose::Suspicion | Purpose::Death, Verdict::HostResponded) => true,
+            (Purpose::Suspicion | Purpose::Death, Verdict::Unreachable) => is_complete || !self.check.is_disputed,
             (Purpose::Owner, _) => false,
             _ => is_complete,
         };

@@ -33,6 +33,7 @@ impl Checker {
             endpoints: targets.endpoints.iter().map(ToString::to_string).collect(),
             window_ms: u32::try_from(check.window.as_millis()).unwrap_or(u32::MAX),
             until_accepted: check.purpose == Purpose::Endpoints && !targets.endpoints.is_empty(),
+            ..HostCheckQuery::default()
         };
         let mut sources: FuturesUnordered<BoxFuture<'_, Option<Observation>>> = FuturesUnordered::new();
         let own_agent = self.ask(&check.node, HostCheckQuery::default());
@@ -56,6 +57,14 @@ impl Checker {
             }
         }
         tally.finish()
+    }
+
+    /// Tells the observers of a check that the host is alive. Those that suspect it then use its endpoints again.
+    pub(super) async fn refute(self, check: Check) {
+        let notice = HostCheckQuery { live_node: check.node.clone(), ..HostCheckQuery::default() };
+        let notices = check.observers.iter().map(|observer| self.ask(observer, notice.clone()));
+        // An observer that misses the notice repeats its suspicion.
+        let _ = tokio::time::timeout(check.deadline(), futures::future::join_all(notices)).await;
     }
 
     /// Returns a node's first answer through any member. All are asked, because the node may be moving to another

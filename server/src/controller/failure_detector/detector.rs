@@ -11,7 +11,7 @@ use super::check::{Check, CheckResult, MAX_OBSERVERS, Purpose, Verdict};
 use super::contact::Contact;
 use super::record::{Cause, NodeFacts, Record, Step, Suspicion, full_suspicion_limit};
 use crate::controller::lease::{evaluate_silences, grace_period, has_missed_heartbeats, is_mass_failure};
-use crate::failover_timers::leader::{ENDPOINTS_WINDOW, MIN_WINDOW, PAUSE_THRESHOLD};
+use crate::failover_timers::leader::{DEATH_WINDOW, ENDPOINTS_WINDOW, MIN_WINDOW, PAUSE_THRESHOLD};
 use fairlead_proto::host_check::MAX_WINDOW;
 use fairlead_proto::internal::v1::{ExpireNode, LeaseEpoch, NodeOutage};
 use fairlead_proto::mutant::{self, FailoverMutant, Mutant};
@@ -60,6 +60,8 @@ pub(super) struct Detector {
     keep_endpoints: Duration,
     /// How much longer than by default a host or an owner may be silent. The next [`Self::observe`] applies it.
     pub(super) patience: Duration,
+    /// Whether the machine version tells a silent host from a dead one.
+    pub(super) awaits_death: bool,
     elected_at: Instant,
     now: Instant,
     contact: Contact,
@@ -77,6 +79,7 @@ impl Detector {
         Self {
             keep_endpoints,
             patience: Duration::ZERO,
+            awaits_death: false,
             elected_at: now,
             now,
             contact: Contact::default(),
@@ -179,7 +182,7 @@ impl Detector {
         let is_held = |step: &Step| match *step {
             Step::Expire(Cause::HostUnreachable) if is_batching => true,
             Step::Expire(cause) if cause.is_early() => guard.holds_early,
-            Step::Check(Purpose::Suspicion) => false,
+            Step::Check(Purpose::Suspicion | Purpose::Death) | Step::Expire(Cause::HostDead(_)) => false,
             Step::Expire(_) | Step::Check(_) => guard.holds_late,
         };
         let mut wanted = Vec::new();
@@ -195,7 +198,9 @@ impl Detector {
             match as_announcer.flatten().or_else(regular).filter(|_| !self.expiring.contains_key(name)) {
                 Some(Step::Expire(cause)) if self.expiring.len() < MAX_EXPIRIES => {
                     self.expiring.insert(name.clone(), None);
-                    decision.expiries.push(start_expiry(record, cause, witnesses, now));
+                    let mut expiry = start_expiry(record, cause, witnesses, now);
+                    expiry.command.may_return &= self.awaits_death;
+                    decision.expiries.push(expiry);
                 }
                 // Nodes that were never checked, or longest ago, come first.
                 Some(Step::Check(purpose)) => wanted.push((record.last_check, name.clone(), purpose)),
@@ -274,7 +279,11 @@ impl Detector {
         }
         let record = self.nodes.get_mut(&node)?;
         let rtt = record.suspicion.as_ref().map_or(Duration::ZERO, |suspicion| suspicion.rtt);
-        let shortest = if purpose == Purpose::Endpoints { ENDPOINTS_WINDOW } else { MIN_WINDOW };
+        let shortest = match purpose {
+            Purpose::Endpoints => ENDPOINTS_WINDOW,
+            Purpose::Death => DEATH_WINDOW,
+            Purpose::Suspicion | Purpose::Owner => MIN_WINDOW,
+        };
         let window = rtt.saturating_mul(3).clamp(shortest, MAX_WINDOW);
         let check =
             Check { node, purpose, round: record.checks, observers, window, is_disputed: record.is_disputed(now) };
@@ -337,6 +346,8 @@ fn start_expiry(record: &mut Record, cause: Cause, witnesses: Vec<String>, now: 
     // The finding that moved the addresses also removes the endpoints, if the guard opens soon.
     record.finding.take_if(|finding| cause != Cause::OwnerUnreachable || finding.cause != Cause::HostUnreachable);
     let LeaseEpoch { node, epoch, .. } = &record.facts.lease;
-    let command = ExpireNode { node: node.clone(), observed_lease: *epoch, outage: cause.outage().into(), witnesses };
+    let may_return = matches!(cause, Cause::HostUnreachable | Cause::OwnerUnreachable) && !record.is_dead(now);
+    let outage = cause.outage().into();
+    let command = ExpireNode { node: node.clone(), observed_lease: *epoch, outage, witnesses, may_return };
     Expiry { command, cause, silence: record.silence(now) }
 }

@@ -16,14 +16,14 @@ mod targets;
 pub(crate) use checker::Checker;
 
 use crate::failover_timers::leader::TICK_INTERVAL;
-use crate::machine::version::FAILOVER_VERSION;
+use crate::machine::version::{FAILOVER_VERSION, FALLBACKS_VERSION};
 use crate::raft::Consensus;
 use crate::raft::proposer::Proposer;
 use crate::runtime::alarms::Alarms;
 use crate::runtime::beat;
 use crate::sync::expiry;
 use crate::sync::node_progress::ProgressTable;
-use check::{Check, CheckResult};
+use check::{Check, CheckResult, Verdict};
 use detector::{Decision, Detector, Expiry};
 use fairlead_proto::tasks::output_or_log;
 use own_host::OwnHost;
@@ -115,8 +115,9 @@ impl FailureDetection {
             finished.extend(output_or_log("failure detection", joined));
         }
         let has_peers = self.consensus.is_leader_with_quorum(PEER_WINDOW) && self.consensus.members().len() > 1;
-        let patience_seconds = self.consensus.local_snapshot().state.failover_patience_seconds();
-        detector.patience = Duration::from_secs(patience_seconds.into());
+        let state = &self.consensus.local_snapshot().state;
+        detector.patience = Duration::from_secs(state.failover_patience_seconds().into());
+        detector.awaits_death = state.machine_version() >= FALLBACKS_VERSION;
         detector.observe(now, self.node_facts(server, own_host), has_peers);
         for task in finished {
             match task {
@@ -173,6 +174,10 @@ impl FailureDetection {
 
 async fn run_check(checker: Checker, check: Check) -> Finished {
     let result = checker.run(&check).await;
+    // Most suspicions end by themselves. One that is repeated after its refutation may be due to a firewall.
+    if check.is_disputed && matches!(result.verdict, Verdict::AgentAnswered | Verdict::HostResponded) {
+        tokio::spawn(checker.refute(check.clone()));
+    }
     let (node, verdict) = (check.node, result.verdict.label());
     metrics::counter!("fairlead_node_host_checks_total", "verdict" => verdict).increment(1);
     tracing::debug!(node, verdict, purpose = ?check.purpose, absent = ?result.absent, "checked a node's host");
@@ -182,6 +187,7 @@ async fn run_check(checker: Checker, check: Check) -> Finished {
 async fn expire(proposer: Proposer, expiry: Expiry) -> Finished {
     let message = match expiry.cause {
         Cause::HostUnreachable => "node's host is unreachable; removing its endpoints and moving its addresses",
+        Cause::HostDead(_) => "node's host is dead; moving its Routed addresses and single active endpoints",
         Cause::OwnerSilent => "node's agent is silent; moving its addresses and keeping its endpoints",
         Cause::AgentSilent => "node missed its heartbeats, but its host responds; keeping its endpoints in service",
         Cause::OwnerUnreachable => {
@@ -198,7 +204,11 @@ async fn expire(proposer: Proposer, expiry: Expiry) -> Finished {
     };
     let node = expiry.command.node.clone();
     tracing::warn!(node, silent_s = expiry.silence.as_secs(), witnesses = ?expiry.command.witnesses, "{message}");
-    expiry::commit(&proposer, expiry.command).await;
+    if matches!(expiry.cause, Cause::HostDead(_)) {
+        expiry::commit_uncounted(&proposer, expiry.command).await;
+    } else {
+        expiry::commit(&proposer, expiry.command).await;
+    }
     Finished::Expiry(node)
 }
 

@@ -5,11 +5,13 @@
 
 use super::check::{CheckResult, Purpose, Verdict};
 use crate::controller::lease::{grace_period, has_missed_heartbeats};
+use crate::failover_timers::hosts::DEAD_AFTER;
 use crate::failover_timers::leader::{
-    BATCH_DELAY, FINDING_LIFETIME, OWNER_SILENCE, RECONNECT_TIME, SUSPICION_LIFETIME,
+    BATCH_DELAY, DEATH_WINDOW, FINDING_LIFETIME, OWNER_SILENCE, RECONNECT_TIME, SUSPICION_LIFETIME,
 };
 use crate::sync::rate_limit::RateLimit;
 use fairlead_proto::internal::v1::{LeaseEpoch, NodeOutage};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// Minimum interval between the starts of two checks of one node.
@@ -58,6 +60,8 @@ impl NodeFacts {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cause {
     HostUnreachable,
+    /// The silence that has caused this outage has lasted.
+    HostDead(NodeOutage),
     OwnerSilent,
     /// The host is unreachable and announces addresses, but the mass failure guard keeps its endpoints.
     OwnerUnreachable,
@@ -74,6 +78,7 @@ impl Cause {
     pub(super) fn outage(self) -> NodeOutage {
         match self {
             Self::HostUnreachable => NodeOutage::HostUnreachable,
+            Self::HostDead(outage) => outage,
             Self::OwnerSilent | Self::OwnerUnreachable | Self::AgentSilent | Self::Inconclusive => {
                 NodeOutage::AgentSilent
             }
@@ -128,8 +133,9 @@ pub(super) struct Record {
     refuted_at: Option<Instant>,
     /// The start of the latest check that found the host unreachable or the owner silent.
     confirmed_at: Option<Instant>,
-    /// The start of the first check that found the host unreachable, since its last sign of life.
-    unreachable_since: Option<Instant>,
+    /// From the start of the first check that found the host unreachable to the end of the latest, since its last sign of
+    /// life.
+    unreachable: Option<Range<Instant>>,
     /// The start of the latest check in which it did not answer as an observer.
     pub(super) absent_at: Option<Instant>,
     pub(super) finding: Option<Finding>,
@@ -164,7 +170,7 @@ impl Record {
             suspicion: None,
             refuted_at: None,
             confirmed_at: None,
-            unreachable_since: None,
+            unreachable: None,
             absent_at: None,
             finding: None,
             is_expired_early: false,
@@ -199,7 +205,7 @@ impl Record {
             self.refuted_at = Some(at);
         }
         self.confirmed_at.take_if(|confirmed_at| *confirmed_at < at);
-        self.unreachable_since.take_if(|since| *since < at);
+        self.unreachable.take_if(|period| period.start < at);
         self.absent_at.take_if(|absent_at| *absent_at < at);
         self.finding.take_if(|finding| finding.check_started < at);
         self.failed_checks.take_if(|(_, since)| *since < at);
@@ -226,9 +232,14 @@ impl Record {
                 self.hear(now);
                 None
             }
-            (Purpose::Suspicion, Verdict::HostResponded) => {
+            (Purpose::Suspicion | Purpose::Death, Verdict::HostResponded) => {
                 self.refute(now);
                 None
+            }
+            (Purpose::Death, Verdict::Inconclusive) => return,
+            (Purpose::Death, _) => {
+                self.record_unreachable(started, now);
+                return;
             }
             (Purpose::Suspicion, Verdict::Unreachable) if self.suspicion.is_some() => Some(Cause::HostUnreachable),
             // Without a suspicion, a firewall may always have dropped the probes. That is enough to move addresses.
@@ -256,7 +267,7 @@ impl Record {
             self.confirmed_at = Some(started);
         }
         if matches!(cause, Some(Cause::HostUnreachable | Cause::OwnerUnreachable)) {
-            let since = *self.unreachable_since.get_or_insert(started);
+            let since = self.record_unreachable(started, now);
             // The suspicion stands, so a later check decides.
             if started < since + self.patience {
                 self.finding = None;
@@ -265,6 +276,30 @@ impl Record {
         }
         let witnesses = result.witnesses;
         self.finding = cause.map(|cause| Finding { cause, verdict, witnesses, check_started: started, found_at: now });
+    }
+
+    /// Records a check that has found the host unreachable, and returns the start of the first such check.
+    fn record_unreachable(&mut self, started: Instant, now: Instant) -> Instant {
+        let since = self.unreachable.as_ref().map_or(started, |period| period.start);
+        self.unreachable = Some(since..now);
+        since
+    }
+
+    /// Returns whether an unreachable host has been waited for long enough.
+    pub(super) fn is_dead(&self, now: Instant) -> bool {
+        let has_lasted = |period: &Range<Instant>| period.end >= period.start + DEAD_AFTER + self.patience;
+        self.unreachable.as_ref().is_some_and(has_lasted) || self.is_overdue(now)
+    }
+
+    /// Returns the step towards the verdict that a silent host is dead. Its check is timed to end when that is due.
+    fn next_step_while_silent(&self, now: Instant) -> Option<Step> {
+        let outage = self.facts.outage().filter(|_| self.facts.lease.may_return)?;
+        if self.is_dead(now) {
+            return Some(Step::Expire(Cause::HostDead(outage)));
+        }
+        let is_early = |period: &Range<Instant>| now + DEATH_WINDOW < period.start + DEAD_AFTER + self.patience;
+        let is_due = !self.unreachable.as_ref().is_some_and(is_early) && self.has_waited(now, MIN_CHECK_INTERVAL);
+        is_due.then_some(Step::Check(Purpose::Death))
     }
 
     /// Counts a check of the endpoints, and returns the expiry that it calls for. An inconclusive one is no failure.
@@ -291,13 +326,16 @@ impl Record {
     fn refute(&mut self, now: Instant) {
         self.suspicion = None;
         self.confirmed_at = None;
-        self.unreachable_since = None;
+        self.unreachable = None;
         self.refuted_at = Some(now);
     }
 
     /// Returns the next step for this node, before the mass failure guard and the limits on concurrency. `contact` is
     /// the latest time at which the leader heard from another host.
     pub(super) fn next_step(&self, now: Instant, keep_endpoints: Duration, contact: Option<Instant>) -> Option<Step> {
+        if let Some(step) = self.next_step_while_silent(now) {
+            return Some(step);
+        }
         if let Some(cause) = self.due_expiry(now, keep_endpoints, contact) {
             return Some(Step::Expire(cause));
         }

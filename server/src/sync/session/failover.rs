@@ -156,7 +156,7 @@ async fn hand_over(shared: Arc<Sessions>, node: String, stream: String, outage: 
     } else {
         tracing::info!(node, "node's agent is stopping; moving its addresses and keeping its endpoints");
     }
-    let command = ExpireNode { node, observed_lease, outage: outage.into(), witnesses: Vec::new() };
+    let command = ExpireNode { node, observed_lease, outage: outage.into(), ..ExpireNode::default() };
     let revision = expiry::commit(&shared.writer, command).await?;
     let programmed = shared.wait_programmed.get()?(revision);
     timeout(HANDOVER_TIMEOUT, programmed).await.ok()

@@ -8,6 +8,8 @@ use crate::announce::responder::{Observed, Responder};
 use crate::announce::role::Freshness;
 use crate::announce::signature::{Fitness, NodeId};
 use crate::announce::standby::{self, Hosts};
+use crate::echo::Echo;
+use crate::host_monitor::HostTable;
 use crate::packet::Mac;
 use fairlead_proto::v1::{AddressAssignment, FormerOwner};
 use rand::rngs::StdRng;
@@ -86,6 +88,7 @@ struct Node {
     responder: Option<Responder>,
     frames: Vec<(u32, Vec<u8>)>,
     echoes: Vec<IpAddr>,
+    table: HostTable,
     view: BTreeMap<IpAddr, AddressAssignment>,
     is_connected: bool,
     /// Since when connections through each holder have failed in its path probes.
@@ -97,6 +100,8 @@ pub struct Lan {
     /// By host.
     pub faults: Vec<Faults>,
     pub has_quorum: bool,
+    /// Whether the switch answers broadcast queries from its own table, and does not pass them on.
+    pub suppresses_arp: bool,
     pub patience: Duration,
     /// The share of frames that each link loses.
     pub loss: f64,
@@ -127,6 +132,7 @@ impl Lan {
             now: Duration::ZERO,
             faults: vec![Faults::default(); nodes + 1],
             has_quorum: true,
+            suppresses_arp: false,
             patience: Duration::ZERO,
             loss: 0.0,
             assignments: BTreeMap::new(),
@@ -214,12 +220,14 @@ impl Lan {
     /// Starts a node's agent again from its saved view.
     pub fn restart(&mut self, node: usize) {
         if self.running.contains(&node) {
+            let table = HostTable::default();
+            self.nodes[node].table = table.clone();
             let mut responder = self.new_responder(node);
             let view = std::mem::take(&mut self.nodes[node].view);
             for (ip, assignment) in &view {
                 responder.assign(self.now, *ip, Some(assignment), Freshness::MayBeStale);
             }
-            self.nodes[node] = Node { responder: Some(responder), view, ..Node::default() };
+            self.nodes[node] = Node { responder: Some(responder), view, table, ..Node::default() };
             self.run_agent(node);
         }
     }
@@ -228,7 +236,8 @@ impl Lan {
         let address = ipnet::IpNet::new(self.address(node), if self.is_ipv6 { 64 } else { 24 }).unwrap();
         let (addresses, gateways) = (vec![address], vec![self.address(GATEWAY)]);
         let link = Link { mac: Some(mac(node)), has_carrier: true, addresses, gateways, ..Link::default() };
-        let mut responder = Responder::new(name(node), Interfaces::new(&[(1, link)].into()), 40);
+        let mut responder =
+            Responder::new(name(node), self.nodes[node].table.clone(), Interfaces::new(&[(1, link)].into()), 40);
         let others = (1..self.nodes.len()).filter(|other| *other != node);
         let describe = |other| standby::Node { name: name(other), addresses: vec![self.address(other)] };
         let nodes = others.map(|other| (NodeId::new(&name(other)), describe(other)));
@@ -274,7 +283,13 @@ impl Lan {
     /// Sends a frame to the hosts that would do anything with it.
     fn send_frame(&mut self, from: usize, frame: &[u8]) {
         self.sent.push((self.now, from));
-        let asked = packet::parse(frame).unwrap().query.and_then(|query| self.host_at(query.target()));
+        let query = packet::parse(frame).unwrap().query;
+        let asked = query.and_then(|query| self.host_at(query.target()));
+        if let Some(query) = query.filter(|_| self.suppresses_arp && frame[0] & 1 == 1)
+            && let Some(host) = asked.or(self.cache.get(&query.target()).copied())
+        {
+            return self.transmit(GATEWAY, from, Packet::Frame(packet::reply(mac(host), mac(from), query)));
+        }
         let receivers = match asked {
             _ if frame[0] & 1 == 0 => vec![usize::from(frame[5])],
             Some(host) => vec![host],
@@ -317,10 +332,10 @@ impl Lan {
         responder.set_patience(self.patience);
         responder.set_installed_handoffs(responder.handoffs().clone());
         let replies = responder.receive(now, &std::mem::take(&mut node.frames));
-        node.echoes.drain(..).for_each(|address| responder.receive_echo(now, address));
+        node.echoes.drain(..).for_each(|address| node.table.receive(Echo { address, sequence: 0 }, now));
         let output = responder.poll(now);
         replies.iter().chain(&output.frames).for_each(|frame| self.send_frame(number, &frame.bytes));
-        for address in output.echoes {
+        for Echo { address, .. } in output.echoes {
             self.transmit(number, self.host_at(address).unwrap(), Packet::EchoRequest);
         }
     }
@@ -369,7 +384,7 @@ impl Lan {
         if responder.ownerships().any(Ownership::needs_confirmation) {
             responder.modify_all(|ownership| ownership.confirmed(now, now));
         }
-        for Observed { ip, generation, observation } in Vec::from_iter(responder.observations(now)) {
+        for Observed { ip, generation, observation, .. } in Vec::from_iter(responder.observations(now)) {
             assert_eq!(observation, Observation::TakenOver, "n{number} took a node for a foreign machine");
             if self.assignments[&ip].generation == generation {
                 self.move_address(ip, number);

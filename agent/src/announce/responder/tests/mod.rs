@@ -15,7 +15,7 @@ const CLIENT: Mac = [2, 9, 9, 9, 9, 9];
 /// An owner whose interface 1 is in the subnet of [`IP`], 100 ms after the assignment.
 fn owner() -> Responder {
     let links = [link("eth0", "", &["192.0.2.1/24"]), link("other", "", &["10.0.0.1/24"])];
-    let mut responder = Responder::new("n1".into(), interfaces(&links), 40);
+    let mut responder = Responder::new("n1".into(), HostTable::default(), interfaces(&links), 40);
     let assignment = AddressAssignment { nodes: vec!["n1".into()], ..Default::default() };
     responder.assign(ms(0), IP, Some(&assignment), Freshness::Fresh);
     for now in [0, 50, 100].map(ms) {
@@ -231,7 +231,8 @@ fn move_back_resets_nothing_while_the_first_holder_has_no_rules() {
 #[test]
 fn move_waits_for_its_handoff_but_not_for_long() {
     let answers_after = |installed_after: u64| {
-        let mut responder = Responder::new("n1".into(), interfaces(&[link("eth0", "", &["192.0.2.1/24"])]), 40);
+        let mut responder =
+            Responder::new("n1".into(), HostTable::default(), interfaces(&[link("eth0", "", &["192.0.2.1/24"])]), 40);
         let former = crate::announce::standby::Node { name: "n2".into(), addresses: vec![[192, 0, 2, 2].into()] };
         responder.set_hosts(Hosts { nodes: [(NodeId::new("n2"), former)].into(), servers: Vec::new() });
         let moved = AddressAssignment { nodes: vec!["n1".into()], former_owner: "n2".into(), ..Default::default() };
@@ -276,4 +277,24 @@ fn address_that_keeps_moving_is_reported_and_still_leaves_a_dead_holder() {
     lan.run_for(ms(700));
     let holder = lan.cache[&ip];
     assert_eq!((holder != 2, &lan.responder(holder).unstable().addresses), (true, &[ip].into()));
+}
+
+#[test]
+fn switch_that_answers_for_the_holder_neither_causes_nor_delays_a_move() {
+    for is_ipv6 in [false, true] {
+        let (mut lan, ip) = three_nodes(is_ipv6);
+        lan.suppresses_arp = true;
+        lan.restart(2);
+        lan.run_for(ms(30_000));
+        assert_eq!(lan.moves, 0);
+        lan.faults[1] = Faults::paused();
+        lan.run_for(ms(400));
+        assert_eq!(lan.cache[&ip], 2);
+        lan.run_for(ms(5_000));
+        lan.faults[1] = Faults::default();
+        lan.run_for(ms(5_000));
+        lan.move_address(ip, 3);
+        lan.run_for(ms(500));
+        assert_eq!((lan.holders(ip), lan.moves), (vec![3], 2));
+    }
 }

@@ -336,3 +336,31 @@ fn window_follows_the_round_trip_time_and_invalid_suspicions_are_ignored() {
     detector.finish_check("4", CheckResult { verdict: Verdict::Unreachable, witnesses: vec![], absent: vec![] });
     assert_eq!(detector.decide().expiries, [], "no check of that node was running");
 }
+
+#[test]
+fn unreachable_host_is_dead_after_five_seconds_and_the_patience() {
+    for (count, patience) in [(2, 0.0), (3, 0.0), (50, 0.0), (3, 10.0)] {
+        let mut cluster = Simulation::new(count, 1);
+        cluster.detector.awaits_death = true;
+        cluster.detector.patience = seconds(patience);
+        cluster.hosts[1].is_up = false;
+        cluster.run(seconds(5.0 + patience));
+        assert!(cluster.hosts[1].facts.lease.may_return);
+        cluster.run(seconds(0.6));
+        assert_eq!(causes(&cluster), [Cause::HostUnreachable, Cause::HostDead(HostUnreachable)]);
+    }
+}
+
+#[test]
+fn host_that_responds_again_is_not_dead_although_its_agent_is_late() {
+    let mut cluster = Simulation::new(3, 1);
+    cluster.detector.awaits_death = true;
+    (cluster.hosts[1].is_up, cluster.hosts[1].agent_runs) = (false, false);
+    cluster.run(seconds(2.0));
+    cluster.hosts[1].is_up = true;
+    cluster.run(seconds(20.0));
+    assert_eq!(causes(&cluster), [Cause::HostUnreachable]);
+    cluster.hosts[1].is_up = false;
+    cluster.run(seconds(6.0));
+    assert!(!cluster.hosts[1].facts.lease.may_return);
+}

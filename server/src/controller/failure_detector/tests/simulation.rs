@@ -203,6 +203,7 @@ impl Simulation {
                 host.facts.heard = Some(now);
                 if host.facts.lease.expired {
                     (host.facts.lease.expired, host.facts.lease.epoch) = (false, self.steps);
+                    host.facts.lease.may_return = false;
                     host.last_check = None;
                 }
             }
@@ -257,11 +258,13 @@ impl Simulation {
         let facts = &mut self.hosts[expiry.command.node.parse::<usize>().unwrap()].facts;
         let is_allowed = match (facts.outage(), expiry.command.outage()) {
             (None, _) => true,
+            (Some(current), next) if current == next => facts.lease.may_return && !expiry.command.may_return,
             (Some(NodeOutage::AgentSilent), next) => next != NodeOutage::AgentSilent,
             (Some(current), next) => current != NodeOutage::Lost && next == NodeOutage::Lost,
         };
         assert!(is_allowed && expiry.command.observed_lease == facts.lease.epoch, "{facts:?}, {expiry:?}");
         (facts.lease.expired, facts.lease.outage, facts.announces_addresses) = (true, expiry.command.outage, false);
+        facts.lease.may_return = expiry.command.may_return;
         if std::mem::take(&mut facts.owns_addresses) && self.moves_addresses {
             let first = self.random(self.hosts.len() as u64) as usize;
             let (before, after) = self.hosts.split_at_mut(first);
