@@ -77,6 +77,8 @@ pub(super) struct WireGuardPeer {
 pub(super) struct Peer {
     /// Its address outside the pod network.
     pub address: Option<IpAddr>,
+    /// Whether another machine may answer at that address: a NAT device, or a node that has replaced this one.
+    pub has_ambiguous_address: bool,
     /// Its ranges in the families that this host can use.
     pub cidrs: Vec<IpNet>,
     /// The networks of its own interfaces.
@@ -290,7 +292,9 @@ impl Plan {
         }
         let address = host.address_reachable_from(own);
         let path_mtu = known_mtu(&host.report).map_or(self.path_mtu, |mtu| mtu.min(self.path_mtu));
-        self.peers.insert(name.to_owned(), Peer { address, cidrs, subnets: host.subnets, path_mtu });
+        let has_ambiguous_address = host.is_behind_nat();
+        self.peers
+            .insert(name.to_owned(), Peer { address, has_ambiguous_address, cidrs, subnets: host.subnets, path_mtu });
     }
 
     /// Routes the ranges of a peer through WireGuard, unless it has no key.
@@ -385,6 +389,13 @@ pub(super) fn intent(nodes: &BTreeMap<String, NodeItem>, name: &str) -> Intent {
         if *other != name {
             plan.add_peer(other, member, &host, transport);
         }
+    }
+    let mut users: BTreeMap<IpAddr, usize> = BTreeMap::new();
+    for address in nodes.values().flat_map(|node| &node.addresses).filter_map(|text| text.parse().ok()) {
+        *users.entry(address).or_default() += 1;
+    }
+    for peer in plan.peers.values_mut() {
+        peer.has_ambiguous_address |= peer.address.and_then(|address| users.get(&address)) > Some(&1);
     }
     Intent::On(Box::new(plan))
 }

@@ -35,6 +35,8 @@ pub(super) struct Health {
     witnesses: Vec<String>,
     /// The ways of containers that the last round tested, with the number of their failures in a row.
     ways: BTreeMap<(Way, Family), u32>,
+    /// Whether the host table has every other node as silent.
+    pub are_all_hosts_silent: bool,
     /// The tests in a row that no host has answered, or `None` if none has passed yet.
     silent_since_pass: Option<usize>,
 }
@@ -128,6 +130,9 @@ impl Health {
                 &format!("the pod network has no other node{of_containers}"),
             );
         }
+        if self.are_all_hosts_silent && self.silent_since_pass != Some(0) {
+            return without_fix(CONDITION, State::Ok, "Alone", &format!("no other node's host is up{of_containers}"));
+        }
         // A pass expires once every other node has been silent several times since.
         let max_silent = plan.peers.len() * FAILURES as usize;
         let is_verified = self.silent_since_pass.is_some_and(|silent| silent < max_silent);
@@ -211,7 +216,15 @@ fn broken_path(plan: &Plan, name: &str, outcome: Outcome, is_isolated: bool) -> 
 }
 
 fn open_port_advice(plan: &Plan) -> String {
-    format!("allow UDP port {} between the nodes in every firewall", plan.tunnel.port())
+    let for_nat = if plan.tunnel == Tunnel::WireGuard {
+        "--wireguard-keepalive, and one of two such nodes --wireguard-endpoint"
+    } else {
+        "the transport wireguard"
+    };
+    format!(
+        "allow UDP port {} between the nodes in every firewall; a node behind NAT needs {for_nat}",
+        plan.tunnel.port()
+    )
 }
 
 fn describe_transport(plan: &Plan) -> &'static str {

@@ -99,6 +99,8 @@ impl Prober {
             self.open_channels(plan);
             self.sync_station();
             self.test(plan).await;
+            let silent = self.context.shared.hosts().verdicts().borrow().silent.clone();
+            self.health.are_all_hosts_silent = plan.peers.keys().all(|peer| silent.contains(peer));
             let condition = more_important(self.applied.problem.clone(), self.health.condition(plan));
             self.context.reporter.set_conditions(vec![condition]);
 

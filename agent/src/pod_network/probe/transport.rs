@@ -55,7 +55,7 @@ impl Target {
             }
             tunnel_addresses.push((cidr.network(), bytes as usize));
         }
-        Self { name, host: peer.address, tunnel_addresses, first_sequence }
+        Self { name, host: peer.address.filter(|_| !peer.has_ambiguous_address), tunnel_addresses, first_sequence }
     }
 
     pub fn tunnel_addresses(&self) -> impl Iterator<Item = IpAddr> {
