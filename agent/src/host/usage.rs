@@ -30,6 +30,8 @@ pub struct Usage {
     pub external_ips: BTreeMap<NamespacedName, Vec<IpAddr>>,
     /// Services whose external clients this node forwards to other hosts.
     pub forwarded: BTreeSet<NamespacedName>,
+    /// Services whose external clients stay on the node that they reach.
+    pub(super) externally_local: BTreeSet<NamespacedName>,
     /// A bounded selection of Services, to check the firewall with.
     pub samples: BTreeMap<NamespacedName, Sample>,
     /// Whether a Service was left out of `samples` because of the limit.
@@ -104,7 +106,8 @@ impl Usage {
         changed |= set_entry(&mut self.local, name, local);
         changed |= set_entry(&mut self.own_addresses, name, own_addresses);
         changed |= set_entry(&mut self.external_ips, name, Some(external_ips).filter(|ips| !ips.is_empty()));
-        changed |= if is_forwarded { self.forwarded.insert(name.clone()) } else { self.forwarded.remove(name) };
+        changed |= set_member(&mut self.forwarded, name, is_forwarded);
+        changed |= set_member(&mut self.externally_local, name, is_exposed && item.external_local);
 
         let remote = if item.internal_local && !is_forwarded { Vec::new() } else { remote };
         let sample = (is_exposed || !remote.is_empty()).then_some(Sample { remote, is_forwarded, node_ports });
@@ -120,6 +123,11 @@ impl Usage {
     pub(super) fn is_internal(&self, ip: IpAddr) -> bool {
         self.internal_cidrs.iter().any(|cidr| cidr.contains(&ip))
     }
+}
+
+/// Adds or removes `name`, and returns whether that changed the set.
+fn set_member(set: &mut BTreeSet<NamespacedName>, name: &NamespacedName, is_member: bool) -> bool {
+    if is_member { set.insert(name.clone()) } else { set.remove(name) }
 }
 
 /// Sets or removes the entry for `name`, and returns whether it changed.

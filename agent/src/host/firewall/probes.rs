@@ -41,6 +41,8 @@ pub struct Probe {
     native_only: bool,
     /// Set for traffic between pods, which needs no Service. Blocking it has a reason of its own.
     is_between_pods: bool,
+    /// Set if the Service's external clients do without the packet. An allow-list may block it on purpose.
+    is_optional: bool,
 }
 
 impl Probe {
@@ -81,8 +83,9 @@ pub fn discover_published(endpoints: &BTreeSet<Target>, context: &Context, rules
 pub fn probes(usage: &Usage, context: &Context, discovered: &PublishedPorts) -> Vec<Probe> {
     let mut all = Vec::new();
     for (service, local) in &usage.local {
-        let mut add = |description, hook, packet| {
+        let mut add = |description, hook, packet: Packet| {
             all.push(Probe {
+                is_optional: packet.source.is_some() && usage.externally_local.contains(service),
                 service: service.clone(),
                 description,
                 hook,
@@ -120,6 +123,7 @@ pub fn probes(usage: &Usage, context: &Context, discovered: &PublishedPorts) -> 
                 packet: Packet { established, ..packet.clone() },
                 native_only: false,
                 is_between_pods: true,
+                is_optional: false,
             }));
         }
     }
@@ -138,6 +142,7 @@ impl Context {
                 packet,
                 native_only,
                 is_between_pods: false,
+                is_optional: false,
             });
         };
         for target in sample.remote.iter().copied() {
@@ -245,8 +250,9 @@ pub(super) fn allows_untracked_tunnel(context: &Context, rules: &Ruleset) -> boo
 /// Evaluates the probes and returns the firewall condition. `is_partial` is set if some Services have no probes.
 #[must_use]
 pub fn condition(probes: &[Probe], all: &Ruleset, native: &Ruleset, is_partial: bool) -> HostCondition {
-    let blocked: Vec<(&Probe, Blocker)> =
+    let mut blocked: Vec<(&Probe, Blocker)> =
         probes.iter().filter_map(|probe| Some((probe, probe.blocker(all, native)?))).collect();
+    blocked.sort_by_key(|(probe, _)| probe.is_optional);
     let Some((first, Blocker { rule, .. })) = blocked.first() else {
         let message = "no rule of the host's firewall is known to block Service traffic";
         return conditions::without_fix(FIREWALL, HostConditionState::Ok, "NotBlocked", message);
@@ -261,7 +267,8 @@ pub fn condition(probes: &[Probe], all: &Ruleset, native: &Ruleset, is_partial: 
     if is_partial && blocked.iter().any(|(probe, _)| !probe.packet.destination_is_local) {
         return failing;
     }
-    conditions::affecting(failing, blocked.iter().map(|(probe, _)| &probe.service).collect::<BTreeSet<_>>())
+    let needed = blocked.iter().filter(|(probe, _)| !probe.is_optional);
+    conditions::affecting(failing, needed.map(|(probe, _)| &probe.service).collect::<BTreeSet<_>>())
 }
 
 /// Returns the Services of which the firewall blocks nothing but traffic from other nodes or between pods.
@@ -350,8 +357,15 @@ mod tests {
         let reason = |description, is_between_pods| {
             let packet = Context::default().packet((Protocol::Tcp, "10.244.1.2:80".parse().unwrap()));
             let service = NamespacedName::new("default", "web");
-            let probe =
-                Probe { service, description, hook: Hook::Forward, packet, native_only: false, is_between_pods };
+            let probe = Probe {
+                service,
+                description,
+                hook: Hook::Forward,
+                packet,
+                native_only: false,
+                is_between_pods,
+                is_optional: false,
+            };
             condition(&[probe], &rules, &Ruleset::default(), false).reason
         };
         assert_eq!(reason("other words", true), pod_network::BLOCKED_REASON);

@@ -93,12 +93,14 @@ def overload(lab, policy, rate):
 @scenario("allow-list", "the backends admit only the client's address", NOT_IN_IPVS, table="filter")
 def allow_list(lab, table):
     lab.start()
+    lab.cluster.cli("delete", "service", "web", "headless")
     for node in lab.nodes:
         for family in FAMILIES:
             filter_syns(node, f"! -s {lab.client.ip[family]} -j DROP", [family], table)
     addresses = lab.create_load_balancer_on(lab.nodes[2], externalTrafficPolicy="Local")
     loads, before = lab.start_loads(lab.client, addresses), lab.placement()
     time.sleep(25)
+    lab.case.expect_exit("check agrees that the clients are served", 0, "check")
     lab.expect_no_failures("no connection fails", *loads)
     lab.expect("nothing moves", differs(lab.placement(), before))
     expect_nothing_silent(lab)
