@@ -4,11 +4,11 @@
 # Each host has another DHCP client: systemd-networkd with systemd-resolved on flh1, NetworkManager on flh2, and dhclient on
 # flh3. Each exposes a unit as the Service `hello` and as a Service of its own, such as `only-flh2`.
 # The host checks are skipped, because the hosts share one disk and unpack packages on it.
-# SEEDS="1 2" selects the sequences. The hosts keep their DHCP clients, so these phases have to be the last.
+# SEEDS="1 2" selects the sequences, and EVENTS="reboot upgrade" their events. The hosts keep their DHCP clients, so these phases have to be the last.
 
 # Every sequence has a restore as well.
 events_per_seed=4
-events=(reboot renewal new_address upgrade role_change)
+read -ra events <<< "${EVENTS:-reboot renewal new_address upgrade role_change restore_in_place}"
 declare -A roles
 seed=0 draws=0 drawn="" leases=0
 
@@ -217,6 +217,33 @@ event_role_change() {
 
 has_current_backup() { [ -n "$(on "$1" find /var/lib/fairlead/backups -type f -newer /run/changed ! -name "'.*'")" ]; }
 
+# take_backup SERVER HOST: copies a current backup of the server to /root/backup on the host.
+take_backup() {
+  # A server saves another backup only after a change.
+  on "$1" "touch /run/changed; fairlead label namespace default --overwrite changed=$draws" > /dev/null
+  within 60 "$1 saves no backup" has_current_backup "$1"
+  # shellcheck disable=SC2016 # the host expands it
+  on "$1" 'cd /var/lib/fairlead/backups; cat "$(ls -t ./*.snapshot | head -n 1)"' | on "$2" 'cat > /root/backup'
+}
+
+# All servers stop, and a host of either role goes on from a backup. Every host keeps its exposures.
+event_restore_in_place() {
+  local host former restore='fairlead init --skip-checks --restore /root/backup'
+  step "seed $seed: a restore on the ${roles[$1]} $1"
+  former=$(hosts_with_role server)
+  take_backup "$(first_server)" "$1"
+  ! on "$1" "$restore" > "$run/section.log" 2>&1 || fail "a restore has replaced a running cluster"
+  said "nothing was changed"
+  for host in $former; do
+    succeeds "$host" 'systemctl stop fairlead-server'
+    roles[$host]=none
+  done
+  succeeds "$1" "$restore && fairlead label namespace default --overwrite restored=$draws"
+  roles[$1]=server
+  for host in $(hosts_with_role agent); do succeeds "$host" "fairlead join --server $($hosts address "$1"):7400"; done
+  for host in $(hosts_with_role none); do join_as "$host" server; done
+}
+
 # All servers lose their disks.
 event_restore() {
   local host lost
@@ -224,11 +251,7 @@ event_restore() {
   draw "${lost[@]}"
   local first=$drawn
   step "seed $seed: ${lost[*]} lost, and $first restored"
-  # A server saves another backup only after a change.
-  on "$first" 'touch /run/changed; fairlead label namespace default changed=yes' > /dev/null
-  within 60 "$first saves no backup" has_current_backup "$first"
-  # shellcheck disable=SC2016 # the host expands it
-  on "$first" 'cd /var/lib/fairlead/backups; cp "$(ls -t | head -n 1)" /root/backup'
+  take_backup "$first" "$first"
   reinstall_all "${lost[@]}"
   for host in "${lost[@]}"; do roles[$host]=none; done
   succeeds "$first" 'fairlead init --skip-checks --restore /root/backup && fairlead get service only-flh1 only-flh2 only-flh3'

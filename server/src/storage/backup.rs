@@ -121,9 +121,17 @@ pub struct SavedCluster {
     pub service_cidr: String,
     /// The names and peer addresses of the members. In a restored data directory, these are the new cluster's.
     pub members: Vec<(String, String)>,
+    /// The certificates of the CAs that its nodes trust, in PEM format.
+    pub client_cas: Vec<String>,
 }
 
 impl SavedCluster {
+    fn new(state: &crate::machine::State, members: Vec<(String, String)>) -> Self {
+        let authorities = crate::pki::authority::authorities(state, crate::pki::Purpose::Client);
+        let client_cas = authorities.iter().map(|authority| authority.certificate_pem.clone()).collect();
+        Self { service_cidr: state.settings().service_cidr.clone(), members, client_cas }
+    }
+
     /// Reads and verifies a backup, which may be encrypted to one of `identities`.
     ///
     /// # Errors
@@ -131,7 +139,7 @@ impl SavedCluster {
     pub fn from_backup(path: &Path, identities: &Identities) -> io::Result<Self> {
         let state = read(path, identities)?.snapshot.state;
         let members = state.members().map(|member| (member.name.clone(), member.peer_address.clone()));
-        Ok(Self { service_cidr: state.settings().service_cidr.clone(), members: members.collect() })
+        Ok(Self::new(&state, members.collect()))
     }
 
     /// Reads a data directory that [`restore_data_dir`] has filled. Returns `None` for any other.
@@ -145,7 +153,7 @@ impl SavedCluster {
         let Backup { meta, snapshot, .. } = read(&data_dir.join("snapshot/current"), &Identities::default())?;
         let members = meta.last_membership.membership().nodes();
         let members = members.map(|(_, member)| (member.name.clone(), member.peer_address.clone()));
-        Ok(Some(Self { service_cidr: snapshot.state.settings().service_cidr.clone(), members: members.collect() }))
+        Ok(Some(Self::new(&snapshot.state, members.collect())))
     }
 }
 

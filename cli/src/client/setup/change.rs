@@ -11,14 +11,16 @@ use super::layout::SERVER;
 use super::plan::{AddressChoice, Plan, ServerPlan};
 use super::preflight::{self, Purpose};
 use super::record::Record;
+use super::restore::Restore;
 use super::{HostArgs, firewall, membership, program};
-use crate::options::GlobalOptions;
 use crate::options::join_token::AddressedToken;
+use crate::options::{GlobalOptions, read_small_file};
 use crate::system::systemd::Unit;
 use anyhow::Context as _;
 use fairlead_agent::sync::merge_servers;
 use fairlead_proto::token::hex;
 use fairlead_proto::v1::ClusterDescription;
+use fairlead_server::storage::backup::SavedCluster;
 
 /// What the repeated command asks for.
 pub(super) struct Request<'a> {
@@ -96,6 +98,55 @@ pub(super) async fn run(
     };
     installation.run(record).await?;
     Ok(Some(plan))
+}
+
+/// Makes this host the only server of its cluster, with the data of a backup. Returns what that backup holds.
+pub(super) async fn restore(
+    global: &GlobalOptions,
+    args: &HostArgs,
+    backup: Restore,
+    mut record: Record,
+    current: Plan,
+) -> anyhow::Result<SavedCluster> {
+    let installed = Installed::read()?;
+    let saved = backup.read()?;
+    let trusted = read_small_file(&installed.agent.data_dir().join("ca.pem")).unwrap_or_default();
+    anyhow::ensure!(
+        saved.client_cas.iter().any(|certificate| trusted.contains(certificate.trim())),
+        "this host does not trust the backup's CA, so nothing was changed; the backup is of another cluster, or older than \
+         a CA rotation, and needs a host that has not joined"
+    );
+    println!("==> Checking that no server is running");
+    let servers = known_servers(&installed);
+    let answering = describe_as_node(&installed, &servers).await.ok();
+    // After an interrupted restore, the server that answers is the restored one.
+    let is_resumed = record.restore.is_some() && answering.as_ref().is_some_and(|it| it.server == current.name);
+    if let Some(cluster) = answering.filter(|_| !is_resumed) {
+        anyhow::bail!(
+            "the server {} is running, so nothing was changed; to discard every change since the backup, first run \
+             `systemctl stop {}` on all servers",
+            cluster.server,
+            SERVER.unit
+        );
+    }
+
+    let mut plan = current.clone();
+    let address = choose_address(&mut plan, args, &addresses::read()?, &servers)?;
+    plan.other_servers.clear();
+    let server = plan.server.get_or_insert_with(|| ServerPlan::new(preflight::choose_dns_port(address.ip)));
+    server.founding_address = None;
+    args.apply_tls_names(&mut plan)?;
+    if current.server.is_none() {
+        record.openings.extend(preflight::check_host(args, &plan, &address, Purpose::Promotion, None)?);
+    }
+    program::require_same_build(program::in_use(&record))?;
+    record.replaced.push(current);
+    record.plan = Some(plan.clone());
+    record.restore = Some(backup);
+    let installation =
+        Installation { may_undo: false, replaces_server: !is_resumed, ..Installation::new(global, args, &plan) };
+    installation.run(record).await?;
+    Ok(saved)
 }
 
 /// Applies `--address` to the plan, or else the earlier choice to the addresses that the host has now.

@@ -45,7 +45,8 @@ pub struct InitArgs {
     /// range that this host does not use]
     #[arg(long, value_name = "CIDR[,CIDR]")]
     pod_network_cidr: Option<Cidrs>,
-    /// Start the cluster from this backup, after all servers were lost; repeat the --cluster-domain that it had
+    /// Start the cluster from this backup, with this host as its only server; a host that has not joined also needs the
+    /// --cluster-domain that the cluster had
     #[arg(long, value_name = "FILE", conflicts_with_all = ["service_cidr", "node_port_range", "pod_network", "pod_network_cidr"])]
     restore: Option<PathBuf>,
     /// File with the age private key that opens an encrypted backup; can be repeated
@@ -63,13 +64,14 @@ pub async fn run(global: &GlobalOptions, args: &InitArgs) -> anyhow::Result<()> 
     let _lock = preflight::lock_host(args.host.dry_run)?;
     let earlier = preflight::earlier_set_up(&args.host, args.restore.is_none())?;
     let mut saved = None;
-    match earlier {
-        Some((record, plan)) if record.phase == Phase::Complete => {
+    let restore = args.restore.as_deref().map(|file| Restore::new(file, &args.identity)).transpose()?;
+    match (earlier, restore) {
+        (Some((record, plan)), Some(backup)) if record.phase == Phase::Complete => {
+            require_unchanged("--cluster-domain", args.cluster_domain.as_deref(), &plan.cluster_domain)?;
+            saved = Some(change::restore(global, &args.host, backup, record, plan).await?);
+        }
+        (Some((record, plan)), None) if record.phase == Phase::Complete => {
             args.require_same_cluster(&plan)?;
-            anyhow::ensure!(
-                args.restore.is_none(),
-                "this host has a cluster, so nothing was changed; to replace it, run `fairlead leave --force` first"
-            );
             change::run(global, &change::Request::new(&args.host), record, plan).await?;
             if args.pod_network().is_some() {
                 eprintln!(
@@ -77,12 +79,11 @@ pub async fn run(global: &GlobalOptions, args: &InitArgs) -> anyhow::Result<()> 
                 );
             }
         }
-        Some((record, plan)) => {
+        (Some((record, plan)), _) => {
             args.require_same_cluster(&plan)?;
             Installation { may_undo: false, ..args.installation(global, &plan) }.run(record).await?;
         }
-        None => {
-            let restore = args.restore.as_deref().map(|file| Restore::new(file, &args.identity)).transpose()?;
+        (None, restore) => {
             let restored = restore::find_restored()?;
             saved = restore.as_ref().map(Restore::read).transpose()?;
             let (mut record, plan) = examine_host(args, saved.as_ref(), restored.as_ref())?;
@@ -110,7 +111,9 @@ fn describe_return(saved: &SavedCluster, plan: &Plan) -> String {
         "Nodes that are running return by themselves.".to_owned()
     } else {
         let server = SocketAddr::new(plan.address, GRPC_PORT);
-        format!("The nodes do not know this host's address. On each, run:\n\n  fairlead join --server {server}\n")
+        format!(
+            "The other nodes do not know this server's address. On each, run:\n\n  fairlead join --server {server}\n"
+        )
     };
     format!("{nodes}\nA former server that is still running needs the command for servers above.")
 }

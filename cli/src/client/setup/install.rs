@@ -47,7 +47,7 @@ pub struct Installation<'a> {
     pub may_undo: bool,
     /// Whether the server's data directory has been filled from a backup beforehand.
     pub is_restored: bool,
-    /// Whether the server joins as a new member, because the cluster does not have it.
+    /// Whether the server starts without its present data: as a new member, or from a backup.
     pub replaces_server: bool,
     /// Whether the agent needs a new certificate, because the servers reject its current one.
     pub replaces_certificate: bool,
@@ -173,7 +173,7 @@ impl<'a> Installation<'a> {
         if self.replaces_server && !files::entries(SERVER.data_dir).is_empty() {
             // It may be newer than the backup that the cluster was restored from.
             let kept = format!("{BACKUP_DIR}/server-{}", jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ"));
-            if steps.begin(&format!("Moving the data of a server that the cluster does not know to {kept}")) {
+            if steps.begin(&format!("Moving the server's former data to {kept}")) {
                 units::disable(SERVER.unit)?;
                 std::fs::rename(SERVER.data_dir, &kept)
                     .with_context(|| format!("failed to move {}; empty it yourself", SERVER.data_dir))?;
