@@ -50,8 +50,8 @@ impl IndexedRules {
     pub fn suits(view: &ServiceView, facts: &NodeFacts) -> bool {
         is_large(view) && {
             let item = view.item();
-            let mut ports = Family::ALL.into_iter().flat_map(|family| plan_frontends(&item, facts, family)).peekable();
-            ports.peek().is_some() && ports.all(|(_, plan)| !is_maglev(&plan))
+            let mut ports = Family::ALL.into_iter().flat_map(|family| plan_frontends(&item, facts, family));
+            ports.next().is_some_and(|(_, plan)| !is_maglev(&plan))
         }
     }
 

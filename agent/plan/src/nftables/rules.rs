@@ -6,7 +6,7 @@ use crate::nftables::class::{Class, Classes};
 pub use crate::nftables::packed_rules::PackedRules;
 use crate::nftables::pool::{Pool, maglev_table, reassign_slots, weighted_slots};
 use crate::nftables::set::{Bytes, CLASS_SHIFT, POOL_MASK, Set};
-use crate::service::{Backend, PortPlan, plan_ports};
+use crate::service::{Backend, PortPlan, is_large, plan_ports};
 use crate::{Family, NodeFacts, first_choice};
 use fairlead_proto::model::annotations::Scheduler;
 use fairlead_proto::view::ServiceView;
@@ -177,20 +177,22 @@ impl Rules {
 
 impl Port {
     fn with_pools(
-        plan: PortPlan,
+        mut plan: PortPlan,
         view: &ServiceView,
         facts: &NodeFacts,
         before: &[Self],
         pool_ids: &mut PoolIdAllocator,
     ) -> Self {
         let old = before.iter().find(|port| keeps_pools(&port.plan, &plan));
+        // A large Service's table would have to be computed again for each change of an endpoint.
+        let hashes_clients = is_maglev(&plan) || (first_choice::is_needed(&plan) && !is_large(view));
         let mut pool = |old: Option<&Pool>, endpoints: &[Backend]| {
             if endpoints.is_empty() {
                 return None;
             }
             let id = old.map(|pool| pool.id).or_else(|| pool_ids.allocate())?;
             let before = old.map_or(&[][..], |pool| &pool.slots);
-            let slots = if is_maglev(&plan) {
+            let slots = if hashes_clients {
                 first_choice::buckets(&plan, endpoints, &view.endpoints, facts)
                     .unwrap_or_else(|| maglev_table(endpoints))
             } else {
@@ -200,6 +202,9 @@ impl Port {
         };
         let cluster = pool(old.and_then(|old| old.cluster.as_ref()), &plan.cluster);
         let local = pool(old.and_then(|old| old.local.as_ref()), &plan.local);
+        if hashes_clients {
+            plan.scheduler = Some(Scheduler::Maglev);
+        }
         Self { plan, cluster, local }
     }
 
@@ -325,7 +330,7 @@ pub(super) fn keeps_pools(old: &PortPlan, new: &PortPlan) -> bool {
 /// dictates the slot positions, so they must not be rearranged.
 #[must_use]
 pub fn is_maglev(plan: &PortPlan) -> bool {
-    plan.scheduler == Some(Scheduler::Maglev) || first_choice::is_needed(plan)
+    plan.scheduler == Some(Scheduler::Maglev)
 }
 
 /// The sets and maps for one kind of frontend: an address and port, or a NodePort.
