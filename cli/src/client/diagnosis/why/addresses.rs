@@ -66,7 +66,8 @@ fn explain(facts: &ServiceFacts, spec: &ServiceSpec, cause: &str) -> Vec<String>
              owner's agent and link"
         }
         reason::NO_ELIGIBLE_NODE => {
-            "a node must be ready and not drained, match the pool's nodeSelector and have one of its interfaces"
+            "a node must be ready and not drained, match the pool's nodeSelector and have one of its interfaces; for a \
+             floating address, it also needs the address hook"
         }
         _ => return Vec::new(),
     };
