@@ -7,7 +7,7 @@
 //!
 //! Invariant: a port is open only while a Service in the view requests it.
 
-use crate::host_monitor::Verdicts;
+use crate::host_table::Verdicts;
 use crate::kernel::KernelError;
 use crate::kernel::linux::in_namespace;
 use crate::reconcile::status::Progress;

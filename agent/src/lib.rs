@@ -24,6 +24,7 @@ mod failover_timers;
 pub mod health;
 pub mod host;
 pub mod host_monitor;
+mod host_table;
 pub mod kernel;
 mod last_error;
 mod local_socket;

@@ -12,7 +12,7 @@ mod runner;
 mod schedule;
 
 pub use runner::AddressHook;
-pub(crate) use schedule::{Context, HookStatus, serve};
+pub(crate) use schedule::{Context, serve};
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

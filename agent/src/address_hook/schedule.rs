@@ -1,6 +1,7 @@
 //! The agent's part: decides when the hook runs for which address, and reports its failures.
 
 use super::{AddressHook, CONNECTIONS, PROGRAM_TIMEOUT, Reply, Request, SOCKET, receive, send};
+use crate::announce::HookStatus;
 use crate::announce::assignments::Assignments;
 use crate::announce::role::replaces_dead_nodes;
 use crate::failover_timers::ownership::REPEAT_REPORT_INTERVAL;
@@ -40,15 +41,6 @@ const PROGRAM_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_FAILURES: u32 = 2;
 /// It does so for this long. Only an owner can find out whether its hook works again.
 const FAILURE_MEMORY: Duration = Duration::from_secs(60);
-
-/// What the servers need to know to choose an owner that can attach an address.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct HookStatus {
-    /// `None` until the runner has had the time to connect.
-    pub is_installed: Option<bool>,
-    /// The addresses that the hook has failed to attach.
-    pub unattached: BTreeSet<IpAddr>,
-}
 
 pub(crate) struct Context {
     pub node: String,

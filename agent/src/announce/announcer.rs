@@ -26,7 +26,7 @@ use crate::announce::unserved::{Faults, failing_conditions};
 use crate::announce::watched::{AddressTest, WatchedAddress};
 use crate::announce::{Context, Options};
 use crate::host::conditions::Reporter;
-use crate::host_monitor::Verdicts;
+use crate::host_table::Verdicts;
 use crate::timer::{EPOCH, Timer};
 use crate::view::shared::Subscription;
 use crate::view::subscription::Interest;

@@ -38,7 +38,6 @@ mod takeover;
 mod unserved;
 pub(crate) mod watched;
 
-use crate::address_hook::HookStatus;
 use crate::host::conditions::Reporter;
 use crate::kernel::KernelError;
 use crate::kernel::keeper::Inventory;
@@ -194,4 +193,13 @@ pub fn clean(namespace: Option<&Path>) -> Result<(), KernelError> {
 /// Removes the exported routes from the calling thread's network namespace. Blocks.
 pub(crate) fn remove_routes() -> Result<(), KernelError> {
     routes::remove_all().map_err(|source| KernelError::Netlink { what: "removing exported routes".into(), source })
+}
+
+/// What the servers need to know to choose an owner that can attach an address.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub(crate) struct HookStatus {
+    /// `None` until the hook's runner has had the time to connect.
+    pub is_installed: Option<bool>,
+    /// The addresses that the hook has failed to attach.
+    pub unattached: std::collections::BTreeSet<std::net::IpAddr>,
 }

@@ -8,8 +8,8 @@ use crate::echo::Echo;
 use crate::failover_timers::hosts::{
     GATEWAY_SETTLING, LOST_AFTER, OVERDUE_INTERVAL, SLOW_INTERVAL, URGENT_PERIOD, WATCH_INTERVAL,
 };
-use crate::host_monitor::record::{MIN_PROBES, Record, Silence, TOLERANCE};
-use crate::host_monitor::{HostKey, HostTable};
+use crate::host_table::record::{MIN_PROBES, Record, Silence, TOLERANCE};
+use crate::host_table::{HostKey, HostTable};
 use crate::plan::Family;
 use std::collections::{BTreeMap, VecDeque};
 use std::net::IpAddr;

@@ -12,11 +12,11 @@ use crate::announce::addresses::WatchedHolder;
 use crate::announce::interfaces::Interfaces;
 use crate::announce::segment::{Resolution, Segment, SegmentId, Targets};
 use crate::announce::signature::NodeId;
-use crate::announce::takeover::Evidence;
+use crate::announce::takeover::{Claim, Evidence};
 use crate::echo::Echo;
 use crate::failover_timers::hosts::{LOST_AFTER, WATCH_INTERVAL};
-use crate::host_monitor::HostTable;
-use crate::host_monitor::record::Record;
+use crate::host_table::HostTable;
+use crate::host_table::record::Record;
 use crate::packet::Mac;
 use crate::plan::Family;
 use std::collections::{BTreeMap, BTreeSet};
@@ -241,10 +241,15 @@ impl Standby {
         &self.watches
     }
 
-    /// Records that a node has answered for `ip`, and returns its watch.
-    pub fn answered(&mut self, segment: SegmentId, holder: NodeId, ip: IpAddr, mac: Mac) -> Option<&Watch> {
+    /// Records that a node has claimed `ip`, and returns its watch.
+    pub fn claimed(&mut self, segment: SegmentId, holder: NodeId, ip: IpAddr, claim: Claim) -> Option<&Watch> {
         let watch = self.watches.get_mut(&WatchId { segment, holder })?;
-        watch.answered(ip, mac);
+        let mac = claim.mac;
+        watch.mac = Some(mac);
+        // A holder that hears no request still repeats its announcements.
+        if !claim.is_announcement {
+            watch.answered(ip);
+        }
         if let Some(host) = watch.host {
             self.table.update(host, Record::hear_agent);
             self.macs.insert(WatchId { segment, holder }, mac);

@@ -1,6 +1,6 @@
-//! Keeps the node's `table` of hosts, and decides which of them are silent or dead.
+//! Decides which hosts of the node's `host_table` are silent or dead.
 //!
-//! The `pinger` fills a `record` for each host. Kernels reply, so a stopped or overloaded agent looks alive. `ring`
+//! Kernels reply to the pings, so a stopped or overloaded agent looks alive. `ring`
 //! chooses the hosts that every node watches, with one `host` each, and `named` adds those that the servers name.
 //! `blocked` recognizes hosts that are up but drop echo requests, and [`check_host`] gives the leader this node's opinion.
 //!
@@ -13,16 +13,11 @@ mod host;
 mod memory;
 mod named;
 mod own_link;
-mod pinger;
-pub(crate) mod record;
 pub(crate) mod ring;
 #[cfg(test)]
 mod simulation;
-mod table;
 
 pub use check::check_host;
-pub(crate) use pinger::Pinger;
-pub(crate) use table::{HostKey, HostTable, Verdicts};
 
 use crate::echo::EchoSockets;
 use crate::failover_timers::hosts::WATCH_INTERVAL;

@@ -8,10 +8,10 @@
 
 use super::host::{Connection, DueReport, Host, RETRY_INTERVAL, Target};
 use super::own_link::OwnLink;
-use super::table::{HostTable, Verdicts};
 use crate::echo::Echo;
 use crate::failover_timers::host_monitor::{ELECTION_PERIOD, REPORT_SPACING};
 use crate::failover_timers::hosts::{OVERDUE_INTERVAL, SLOW_INTERVAL, WATCH_INTERVAL};
+use crate::host_table::{HostTable, Verdicts};
 use fairlead_proto::v1::NodeItem;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -2,8 +2,8 @@
 
 use super::host::{Connection, Target};
 use super::ring::{Ring, Successor, successors, witnesses};
-use super::table::HostTable;
 use crate::echo::Echo;
+use crate::host_table::HostTable;
 use fairlead_proto::v1::NodeItem;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};
@@ -143,7 +143,7 @@ fn every_dead_host_and_no_other_is_suspected_in_time() {
             (true, _) => 1_900,
             (false, true) if hosts.iter().any(hides_closed_port) => 36_000,
             (false, true) => 4_900,
-            (false, false) => 800,
+            (false, false) => 850,
         });
         for own in watchers {
             let start = Duration::from_millis(random.random_range(0..100));

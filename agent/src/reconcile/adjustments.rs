@@ -7,7 +7,7 @@
 //! - *Slow start* raises the weight of a newly ready endpoint in steps.
 //! - An endpoint on a *silent* host is marked as unreachable, as the servers would mark it if they are there.
 
-use crate::host_monitor::Verdicts;
+use crate::host_table::Verdicts;
 use crate::plan::closing::ClosingServices;
 use crate::plan::release::ReleasedEndpoints;
 use crate::plan::slow_start::SlowStartTracker;

@@ -22,7 +22,7 @@ mod kernel_update;
 pub mod status;
 
 use crate::host::HostController;
-use crate::host_monitor::Verdicts;
+use crate::host_table::Verdicts;
 use crate::kernel::Kernel;
 use crate::outlier::Ejections;
 use crate::plan::compile::ServiceAdjuster;

@@ -2,7 +2,7 @@
 //!
 //! Invariant: readers see all parts of an update or none. Revision 0 means that there is no view to act on.
 
-use crate::host_monitor::{HostTable, Pinger};
+use crate::host_table::{HostTable, Pinger};
 use crate::plan::NodeFacts;
 use crate::view::subscription::{Interest, Subscriber};
 use fairlead_proto::lock::MutexExt as _;

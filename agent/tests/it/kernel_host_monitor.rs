@@ -39,6 +39,11 @@ struct Cluster {
 
 impl Cluster {
     fn start(options: RunOptions, systemd: Bus) -> Self {
+        Self::start_after(options, systemd, |_| ())
+    }
+
+    /// Calls `prepare` before the agent sends its first packet.
+    fn start_after(options: RunOptions, systemd: Bus, prepare: fn(&Self)) -> Self {
         let (net, state, cancel) = (Net::build("m"), tempfile::tempdir().unwrap(), CancellationToken::new());
         let [(first, first_streams), (second, second_streams)] = HOSTS.map(|(host, addresses)| {
             start_server_on(net.inside(host, || TcpListener::bind((*addresses.last().unwrap(), 7400)).unwrap()))
@@ -56,13 +61,8 @@ impl Cluster {
         };
         let (namespace, stop) = (std::fs::File::open(net.path("node")).unwrap(), options.stop.clone());
         let running = run_with(config, options, cancel.clone());
-        // The runtime's threads inherit the namespace.
-        let agent = std::thread::spawn(move || {
-            setns(&namespace, CloneFlags::CLONE_NEWNET).unwrap();
-            tokio::runtime::Runtime::new().unwrap().block_on(running).unwrap();
-        });
         let streams = [first_streams, second_streams];
-        let cluster = Self { net, streams, stop, cancel, agent: Some(agent), _state: state };
+        let mut cluster = Self { net, streams, stop, cancel, agent: None, _state: state };
         for host in [0, 1] {
             cluster.nft(host, "add table inet test");
             cluster.nft(host, "add counter inet test echoes");
@@ -71,6 +71,12 @@ impl Cluster {
             cluster.nft(host, "add rule inet test count icmp type echo-request counter name echoes");
             cluster.nft(host, "add rule inet test count icmpv6 type echo-request counter name echoes");
         }
+        prepare(&cluster);
+        // The runtime's threads inherit the namespace.
+        cluster.agent = Some(std::thread::spawn(move || {
+            setns(&namespace, CloneFlags::CLONE_NEWNET).unwrap();
+            tokio::runtime::Runtime::new().unwrap().block_on(running).unwrap();
+        }));
         cluster
     }
 
@@ -231,8 +237,8 @@ async fn leaves_a_dead_server_whose_host_it_does_not_watch() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn host_that_never_answered_echo_is_reported_as_blocked_and_suspected_once_it_is_dead() {
-    let mut cluster = Cluster::start(RunOptions::default(), Bus::Off);
-    (0..2).for_each(|host| cluster.drop_echoes(host));
+    let drop_echoes = |cluster: &Cluster| (0..2).for_each(|host| cluster.drop_echoes(host));
+    let mut cluster = Cluster::start_after(RunOptions::default(), Bus::Off, drop_echoes);
     let endpoints = HOSTS.map(|(node, addresses)| endpoint(addresses[addresses.len() - 1], node, &["8080/TCP"]));
     let mut view = full_delta(1, &[(service("web", "10.96.0.10", &["80/TCP"]), endpoints.into())]);
     view.upsert_nodes = view_with_hosts().upsert_nodes;

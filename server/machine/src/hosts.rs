@@ -3,17 +3,14 @@
 //! Invariant: a stored report lists none of the node's primary addresses (those in its agent's `Hello` message). The
 //! primary addresses are therefore the `InternalIP`s that the report does not list.
 
+use crate::balancer::pools::has_floating_addresses;
 use crate::conflicts::set_condition;
 use crate::outcome::CommandResult;
 use crate::transaction::Transaction;
-use crate::version::FALLBACKS_VERSION;
 use crate::{State, node_addresses, outcome};
 use fairlead_proto::internal::v1::{Rejection, ReportHost};
-use fairlead_proto::model::pool::ROUTED;
 use fairlead_proto::model::{Key, host};
-use fairlead_proto::v1::{
-    AddressPoolSpec, Condition, HostCondition, HostConditionState, HostReport, Kind, Node, NodeAddress,
-};
+use fairlead_proto::v1::{Condition, HostCondition, HostConditionState, HostReport, Kind, Node, NodeAddress};
 use prost::Message as _;
 use std::net::IpAddr;
 
@@ -87,11 +84,6 @@ pub(super) fn without_floating_addresses(state: &State) -> Vec<Node> {
 fn is_floating(state: &State, address: IpAddr) -> bool {
     let spec = state.address_pool_at(address).and_then(|name| state.address_pool(name)?.spec.as_ref());
     spec.is_some_and(|spec| has_floating_addresses(state, spec))
-}
-
-/// Returns whether a pool's addresses may appear among the secondary addresses of hosts.
-pub(super) fn has_floating_addresses(state: &State, pool: &AddressPoolSpec) -> bool {
-    pool.single_owner && pool.mode == ROUTED && state.machine_version() >= FALLBACKS_VERSION
 }
 
 fn with_report(state: &State, node: &Node, mut report: HostReport, now: &str) -> Node {

@@ -90,7 +90,7 @@ impl Responder {
         let Some(theirs) = message.signature else { return };
         self.record_holder(ip, theirs.node, theirs.term);
         let segment = SegmentId::new(interface, ip);
-        let Some(watch) = self.standby.answered(segment, theirs.node, ip, message.sender) else { return };
+        let Some(watch) = self.standby.claimed(segment, theirs.node, ip, claim) else { return };
         if !has_become_unfit {
             return;
         }

@@ -80,8 +80,7 @@ impl Watch {
     }
 
     /// Records that the holder has answered for `ip`.
-    pub(super) fn answered(&mut self, ip: IpAddr, mac: Mac) {
-        self.mac = Some(mac);
+    pub(super) fn answered(&mut self, ip: IpAddr) {
         // A holder may answer for some of its addresses and not for the one in question.
         if self.last_check.is_some_and(|check| check.address == ip) {
             self.unanswered = 0;

@@ -3,7 +3,8 @@
 //! Invariant: pools overlap neither each other nor a Service range, and each contains the addresses it has assigned.
 
 use crate::balancer_index::entries::User;
-use crate::{State, hosts, outcome};
+use crate::version::FALLBACKS_VERSION;
+use crate::{State, outcome};
 use fairlead_proto::internal::v1::Rejection;
 use fairlead_proto::model::host::stored_report;
 use fairlead_proto::model::pool::{self, AddressRange};
@@ -97,7 +98,7 @@ fn find_overlap(state: &State, name: &str, range: AddressRange) -> Option<String
 fn find_host(state: &State, name: &str, spec: &AddressPoolSpec, range: AddressRange) -> Option<String> {
     let is_floating = |host: &str, address: IpAddr| {
         let secondary = state.node(host).map(stored_report).unwrap_or_default().addresses;
-        hosts::has_floating_addresses(state, spec) && secondary.contains(&address.to_string())
+        has_floating_addresses(state, spec) && secondary.contains(&address.to_string())
     };
     state.balancers().users_in(range).find_map(|(address, user)| {
         let (role, host) = match user {
@@ -114,4 +115,9 @@ fn find_host(state: &State, name: &str, spec: &AddressPoolSpec, range: AddressRa
 fn describe_assignment(state: &State, address: IpAddr) -> String {
     let holder = state.balancers().holders(address).next().map(Key::path).unwrap_or_default();
     format!("{address}, which is assigned to Service {holder}")
+}
+
+/// Returns whether a pool's addresses may appear among the secondary addresses of hosts.
+pub(crate) fn has_floating_addresses(state: &State, spec: &AddressPoolSpec) -> bool {
+    spec.single_owner && spec.mode == pool::ROUTED && state.machine_version() >= FALLBACKS_VERSION
 }

@@ -9,7 +9,7 @@ use crate::announce::role::Freshness;
 use crate::announce::signature::{Fitness, NodeId};
 use crate::announce::standby::{self, Hosts};
 use crate::echo::Echo;
-use crate::host_monitor::HostTable;
+use crate::host_table::HostTable;
 use crate::packet::Mac;
 use fairlead_proto::v1::{AddressAssignment, FormerOwner};
 use rand::rngs::StdRng;

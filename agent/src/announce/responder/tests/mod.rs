@@ -89,10 +89,13 @@ fn successor_takes_over_without_servers_and_the_state_catches_up() {
         assert_eq!((lan.cache[&ip], lan.owner(ip)), (2, 1));
         lan.faults[1] = Faults::default();
         lan.run_for(ms(3_000));
-        assert_eq!(lan.holders(ip), [2]);
+        assert_eq!((lan.holders(ip), lan.cache[&ip]), (vec![2], 2));
+        // The former holder may repeat one announcement before it hears of the takeover, and is corrected.
+        let moves = lan.moves;
+        assert!(moves <= 3, "{moves}");
         lan.has_quorum = true;
         lan.run_for(ms(3_000));
-        assert_eq!((lan.holders(ip), lan.owner(ip), lan.moves), (vec![2], 2, 1));
+        assert_eq!((lan.holders(ip), lan.owner(ip), lan.moves), (vec![2], 2, moves));
     }
 }
 

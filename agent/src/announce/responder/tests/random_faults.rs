@@ -124,7 +124,11 @@ fn run_with_disturbances(seed: u64) {
             0 => lan.loss = 0.02,
             1 if lan.faults.iter().all(|faults| faults.delay.is_zero()) => lan.faults[node].delay = ms(50),
             2 => lan.faults[node].is_stalled = true,
-            3 => lan.faults[node].drops_echo = true,
+            // Until its agent has answered once, such a host looks like a dead one behind a switch that answers ARP.
+            3 if !lan.faults[node].is_stalled && lan.faults.iter().all(|faults| faults.delay.is_zero()) => {
+                lan.faults[node].drops_echo = true;
+                lan.run_for(ms(1_000));
+            }
             4 => lan.restart(node),
             5 if !is_owner => lan.faults[node].is_deaf = true,
             6 if !is_owner => lan.faults[node].is_mute = true,

@@ -11,7 +11,7 @@ pub(crate) const TOLERANCE: Duration = Duration::from_millis(10);
 /// A silence counts only after this many probes.
 pub(crate) const MIN_PROBES: u32 = 4;
 /// The longest round-trip time that is allowed for. It stands in for one that is not known.
-pub(super) const MAX_RTT: Duration = Duration::from_secs(1);
+pub(crate) const MAX_RTT: Duration = Duration::from_secs(1);
 
 /// A series of probes without a response.
 #[derive(Clone, Copy, Debug, Default)]

@@ -1,11 +1,16 @@
-//! The node's one table of other hosts. Does no IO; times are durations since any fixed instant.
+//! The node's one table of other hosts. Only its `pinger` does IO; times are durations since any fixed instant.
 //!
 //! Each part of the agent asks for probes at the rate that it needs, and reads the same [`Record`]. A host is therefore
 //! pinged only at the highest of those rates. The monitor sums the records and the servers' word up as [`Verdicts`].
 
-use super::record::Record;
+mod pinger;
+pub(crate) mod record;
+
+pub(crate) use pinger::Pinger;
+
 use crate::echo::Echo;
 use fairlead_proto::lock::MutexExt as _;
+use record::Record;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard};

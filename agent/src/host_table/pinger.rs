@@ -1,6 +1,6 @@
 //! Sends the echo requests that the [`HostTable`] asks for, and enters their replies.
 
-use super::table::HostTable;
+use super::HostTable;
 use crate::echo::{Echo, EchoSockets};
 use crate::timer::EPOCH;
 use fairlead_proto::lock::MutexExt as _;
