@@ -106,8 +106,9 @@ class Sampler:
     It gives up before a SYN is retransmitted, so each attempt shows the state of the path at one moment.
     """
 
-    def __init__(self, host: Host, address: str, port: int) -> None:
+    def __init__(self, host: Host, address: str, port: int, protocol: str = "TCP") -> None:
         self.name = f"{host.name} -> {with_port(address, port)}"
+        self._kind = socket.SOCK_STREAM if protocol == "TCP" else socket.SOCK_DGRAM
         self._attempts: list[Attempt] = []
         self._stopped = threading.Event()
         self._thread = threading.Thread(target=self._run, args=(host, address, port), daemon=True)
@@ -124,14 +125,17 @@ class Sampler:
         self._stopped.set()
 
     def _run(self, host: Host, address: str, port: int) -> None:
+        family = socket.AF_INET if family_of(address) == 4 else socket.AF_INET6
         with host.entered():
             while not self._stopped.wait(0.1):
                 started, connected, backend, error = time.monotonic(), False, None, None
                 try:
-                    with socket.create_connection((address, port), timeout=0.7) as connection:
+                    with socket.socket(family, self._kind) as connection:
+                        connection.settimeout(0.7)
+                        connection.connect((address, port))
                         connected = True
                         # The handshake needs only kernels, but the answer needs a process on a busy machine.
-                        connection.settimeout(3)
+                        connection.settimeout(3 if self._kind == socket.SOCK_STREAM else 1.5)
                         connection.sendall(b"request\n")
                         backend = connection.recv(512).decode().partition(" ")[0]
                     error = None if backend else "closed without an answer"

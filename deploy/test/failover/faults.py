@@ -3,19 +3,24 @@
 import contextlib
 import json
 import random
+import socket
 import threading
 import time
 
 from deploy.harness.objects import SERVICE_PORT
 from deploy.test.failover.model import LAN, TRANSIENT_SECONDS
 
+DISCARD_PORT = 9
+# Python has no name for it.
+SO_SNDBUFFORCE = 32
+
 
 class Injector:
-    """Faults for one Service, whose `addresses` are its ClusterIP and its LoadBalancer address."""
+    """Faults for the Services that have these ClusterIPs, LoadBalancer addresses and ports, and an outside `client`."""
 
-    def __init__(self, lab, plan, addresses, node_port, backend_port):
-        self._lab, self._plan = lab, plan
-        self._addresses, self._node_port, self._backend_port = addresses, node_port, backend_port
+    def __init__(self, lab, plan, addresses, node_ports, backend_ports, client):
+        self._lab, self._plan, self._client = lab, plan, client
+        self._addresses, self._node_ports, self._backend_ports = addresses, node_ports, backend_ports
         self._nodes = {node.name: node for node in lab.nodes}
         self._undo = contextlib.ExitStack()
         self._tables = 0
@@ -41,8 +46,6 @@ class Injector:
         self._undo.close()
 
     def _disturb(self, fault):
-        syns = f"INPUT ! -i lo -p tcp --dport {self._backend_port} --syn"
-        limit = f"{syns} -m hashlimit --hashlimit-name seed{self._plan.seed}{fault.variant[0]} --hashlimit-above"
         for node in (self._nodes[name] for name in fault.hosts):
             if fault.variant == "pause":
                 with self._lab.paused(node):
@@ -55,25 +58,47 @@ class Injector:
                 node.backend.resume()
             elif fault.variant == "loss":
                 self._iptables(node.host, "raw", "PREROUTING ! -i lo -m statistic --mode random --probability 0.02")
-            elif fault.variant == "overload":
-                self._iptables(node.host, "filter", f"{limit} 10/second")
-            elif fault.variant == "rate-limit":
-                self._iptables(node.host, "filter", f"{limit} 5/second --hashlimit-mode srcip", "REJECT")
+            elif fault.variant == "congestion":
+                self._congest(node)
             else:
-                # With the policy Cluster, the backends see the nodes' addresses, so those are the ones to admit.
-                admitted = [self._lab.client] if self._plan.policy == "Local" else [n.host for n in self._lab.nodes]
-                self._iptables(node.host, "filter", syns)
-                for host in admitted:
-                    for address in _addresses_of(host, self._plan.family):
-                        self._iptables(node.host, "filter", f"{syns} -s {address}", "RETURN")
+                for port in self._backend_ports:
+                    self._limit(node, fault.variant, port)
+
+    def _limit(self, node, variant, port):
+        syns = f"INPUT ! -i lo -p tcp --dport {port} --syn"
+        limit = f"{syns} -m hashlimit --hashlimit-name {self._plan.seed}{variant[0]}{port} --hashlimit-above"
+        if variant == "overload":
+            self._iptables(node.host, "filter", f"{limit} 10/second")
+        elif variant == "rate-limit":
+            self._iptables(node.host, "filter", f"{limit} 5/second --hashlimit-mode srcip", "REJECT")
+        else:
+            # With the policy Cluster, the backends see the nodes' addresses, so those are the ones to admit.
+            admitted = [self._client] if self._plan.policy == "Local" else [n.host for n in self._lab.nodes]
+            self._iptables(node.host, "filter", syns)
+            for host in admitted:
+                for address in _addresses_of(host, self._plan.family):
+                    self._iptables(node.host, "filter", f"{syns} -s {address}", "RETURN")
+
+    def _congest(self, node):
+        """Fills the queue of a slow link to the node every other second, as a series of file copies would."""
+        self._lab.lan.shell(f"tc qdisc add dev {node.name} root tbf rate 4mbit burst 32k latency 1s")
+        self._undo.callback(self._lab.lan.shell, f"tc qdisc del dev {node.name} root")
+        sender = self._undo.enter_context(self._lab.client.socket(4, socket.SOCK_DGRAM))
+        sender.setsockopt(socket.SOL_SOCKET, SO_SNDBUFFORCE, 1 << 22)
+
+        def copy(is_over):
+            while not is_over.wait(2):
+                for _ in range(350):
+                    sender.sendto(bytes(1400), (node.ip[4], DISCARD_PORT))
+
+        self._run_until_healed(copy)
 
     def _starve(self, node, mean_stall):
         """Lets the node's daemons run for a twentieth of the time, as an overcommitted hypervisor might."""
         daemons = [daemon for daemon in (node.agent, node.server) if daemon]
         generator = random.Random(f"{self._plan.seed} {node.name}")
-        is_over = threading.Event()
 
-        def throttle():
+        def throttle(is_over):
             while not is_over.wait(mean_stall / 20):
                 for daemon in daemons:
                     daemon.freeze()
@@ -81,7 +106,11 @@ class Injector:
                 for daemon in daemons:
                     daemon.resume()
 
-        thread = threading.Thread(target=throttle, daemon=True)
+        self._run_until_healed(throttle)
+
+    def _run_until_healed(self, work):
+        is_over = threading.Event()
+        thread = threading.Thread(target=work, args=(is_over,), daemon=True)
         thread.start()
         self._undo.callback(thread.join)
         self._undo.callback(is_over.set)
@@ -111,13 +140,14 @@ class Injector:
             self._undo.callback(resume)
 
     def _firewall(self, host, variant):
+        first_port, last_port = min(self._backend_ports), max(self._backend_ports)
         if self._plan.mode == "ipvs":
             echo = "icmp --icmp-type" if self._plan.family == 4 else "icmpv6 --icmpv6-type"
-            match = f"{echo} echo-request" if variant == "echo" else f"tcp --dport {self._backend_port}"
+            match = f"{echo} echo-request" if variant == "echo" else f"tcp --dport {first_port}:{last_port}"
             self._iptables(host, "filter", f"INPUT -p {match}")
         elif variant == "ingress":
             hook = f'ingress device "{"eth0" if self._plan.network == LAN else "eth1"}"'
-            self._drop(host, "netdev", {hook: [f"tcp dport {{ {SERVICE_PORT}, {self._node_port} }}"]})
+            self._drop(host, "netdev", {hook: [f"tcp dport {port}" for port in (SERVICE_PORT, *self._node_ports)]})
         elif variant == "set":
             kind, match = ("ipv4_addr", "ip") if self._plan.family == 4 else ("ipv6_addr", "ip6")
             blocked = f"set blocked {{ type {kind}; elements = {{ {', '.join(self._addresses)} }}; }}"
@@ -127,7 +157,7 @@ class Injector:
                 "forward": {"forward": [""]},
                 "replies": {"forward": ["ct direction reply"]},
                 "echo": {"input": ["icmp type echo-request", "icmpv6 type echo-request"]},
-                "black-holed": {"input": [f"tcp dport {self._backend_port}"]},
+                "black-holed": {"input": [f"tcp dport {port}" for port in self._backend_ports]},
             }
             self._drop(host, "inet", rules[variant])
 

@@ -21,7 +21,6 @@ TRANSIENT_SECONDS = 2
 # What the design allows for recovery. The times of several faults add up.
 TAKEOVER_SECONDS, EJECTION_SECONDS, BLOCKED_OWNER_SECONDS, SILENT_AGENT_SECONDS = 0.5, 1.5, 3, 13
 SILENT_ENDPOINT_SECONDS = 4
-PROMOTION_SECONDS = 4
 
 # {group: (weight, variants)}
 KINDS = {
@@ -233,20 +232,10 @@ class World:
     def avoids_dead_backends(self, node):
         """Whether the node reaches a backend, and either can eject the others or need not."""
         reached = self.backends_from(node)
-        if self.plan.primary:
-            return self._reaches_active_tier(node, reached)
-        return bool(reached) and (self.runs(node, "agent") or reached == set(self.plan.backends))
-
-    def keeps_primary(self):
-        """Whether the primary's host answers everyone. The pods have no probe, so nothing else promotes a backup."""
-        return not any(self.plan.primary in it.hosts for it in self.faults if it.group in ("host", "link", "cut"))
-
-    def _reaches_active_tier(self, node, reached):
-        if self.keeps_primary():
-            return self.plan.primary in reached
-        follows_servers = self.runs(node, "agent") and not self.looks_dead(node)
-        backups = set(self.plan.backends) - {self.plan.primary}
-        return self.looks_dead(self.plan.primary) and follows_servers and reached == backups
+        if self.runs(node, "agent"):
+            return bool(reached)
+        # Its rules may be from before or after the servers chose the backups.
+        return reached == set(self.plan.backends)
 
     def passes(self, node, client):
         """Whether the client's packets for the LoadBalancer address would get into the node."""
@@ -313,6 +302,8 @@ class Expectation:
             elif not fault.harmless:
                 total += BLOCKED_OWNER_SECONDS
             may_have_moved |= not fault.harmless
-        if not self.lasting.keeps_primary():
-            total += PROMOTION_SECONDS
         return total
+
+    def spares_primary(self):
+        """Whether every node has reached the primary all the time."""
+        return all(fault.harmless and fault.variant != "echo" for fault in self.plan.faults)

@@ -9,7 +9,7 @@ expected results follow from the faults alone:
 - An owner that no fault affects keeps its address. Harmless faults fail no connection and remove no endpoint.
 - After healing, all clients recover, only the owner in the Service's status answers, `why` exits with 0, and the
   address stays where it is.
-- A backup gets no connection while the primary's host is up. `fairlead move` returns the address to its preferred node.
+- A backup gets no connection while the primary works. `fairlead move` returns the address to its preferred node.
 
 These are not counted as paths, or not tested:
 
@@ -51,7 +51,7 @@ class Trial:
     """One seed on a running cluster. It has a Service, an address and a backend port that no earlier seed has used."""
 
     def __init__(self, lab, plan, number):
-        self.lab, self.plan, self.expected = lab, plan, model.Expectation(plan)
+        self.lab, self.plan = lab, plan
         self.name, self.backend_port = f"seed{plan.seed}", BACKEND_PORT + number
         subnet, self.bridge, self.device = (
             (LAN, "br0", "eth0") if plan.network == model.LAN else (PUBLIC, "br1", "eth1")
@@ -62,6 +62,10 @@ class Trial:
         self.samplers, self.failures, self.notes = {}, [], []
         self.slack = SLACK_SECONDS * (4 if lab.case.in_vm else 1)
         self.node_port = None
+
+    @functools.cached_property
+    def expected(self):
+        return model.Expectation(self.plan)
 
     def run(self):
         self._expect("the seed runs to its end", catching(self._run))
@@ -124,10 +128,10 @@ class Trial:
             raise Failure("\n".join(["traffic fails before any fault", *problems]))
         addresses = [service["clusterIP"], self.address]
         self.node_port = service["ports"][0]["nodePort"]
-        return Injector(lab, plan, addresses, self.node_port, self.backend_port)
+        return Injector(lab, plan, addresses, [self.node_port], [self.backend_port], lab.client)
 
     def _check_priorities(self):
-        if self.plan.primary and self.expected.lasting.keeps_primary():
+        if self.plan.primary and self.expected.spares_primary():
             used = {it.backend for sampler in self.samplers.values() for it in sampler.attempts() if not it.error}
             self._expect("no backup gets a connection", differs(used, {self.plan.primary}))
 

@@ -9,6 +9,7 @@ from deploy.test.failover.scenarios import (  # noqa: F401
     handoff,
     harmless_probes,
     health,
+    pairs,
     priorities,
     random_faults,
     routed,

@@ -3,7 +3,7 @@
 import time
 
 from deploy.harness.case import differs
-from deploy.harness.load import BusyConnections
+from deploy.harness.load import BusyConnections, Connection
 from deploy.harness.network import FAMILIES
 from deploy.harness.objects import SERVICE_PORT
 from deploy.test.failover.lab import NOT_IN_IPVS, scenario
@@ -173,3 +173,43 @@ def flapping(lab):
         lab.expect_endpoints("the host's endpoint is ready again", lab.nodes)
         lab.wait_until_programmed("public")
     lab.expect_output("check reports it", ["has moved more than 3 times", PATIENCE], "check")
+
+
+@scenario("writer-pauses", "a single active endpoint outlasts a pause, and is replaced when its host is dead")
+def writer_pauses(lab):
+    writer, next_writer, client = lab.nodes
+    start(lab)
+    annotations = {"fairlead.io/active-endpoints": "one", "fairlead.io/close-on-unready": "true"}
+    address = lab.create_service("db", annotations)["spec"]["clusterIP"]
+    lab.wait_until_programmed("db")
+    held = hold_at(lab, client.host, address)
+    with lab.paused(writer):
+        time.sleep(LONGEST_PAUSE_SECONDS)
+    # A wrong verdict would have come by then.
+    time.sleep(5)
+    lab.eventually("it stays the writer", lambda: differs(lab.ready_endpoints("db"), {writer.name}))
+    lab.expect("no connection is reset", held.problems())
+    lab.cut(writer)
+    expect_reset(lab, "its death resets them", [held])
+    lab.expect("the next one takes over", differs(lab.ready_endpoints("db"), {next_writer.name}))
+
+
+@scenario("affinity-moves", "clients with session affinity keep their endpoints when the address moves")
+def affinity_moves(lab):
+    start(lab)
+    owner = lab.nodes[0]
+    clients = [lab.add_host(f"client{number}", 100 + number) for number in range(1, 9)]
+    addresses = lab.create_load_balancer_on(owner, sessionAffinity="ClientIP")
+
+    def choices():
+        pairs = [(client, address) for client in clients for address in addresses.values()]
+        return [Connection(client, address, SERVICE_PORT).backend for client, address in pairs]
+
+    before = choices()
+    lab.case.expect_exit("the rules read back as written", 0, "why", "public")
+    lab.expect("the clients are spread", differs(len(set(before)), len(lab.nodes)))
+    lab.cut(owner)
+    lab.expect_endpoints("the owner's endpoint leaves", lab.others(owner))
+    lab.wait_until_programmed("public")
+    moved = [f"{old} to {new}" for old, new in zip(before, choices(), strict=True) if old not in (new, owner.name)]
+    lab.expect("only its own clients move", moved)

@@ -2,6 +2,7 @@
 
 A seed decides the data plane, the networks, the Service, its first owner, the leader and the faults (see `model`).
 `trial` runs it. A third of the seeds have harmless disturbances instead of faults, and `disturbed_trial` runs those.
+The seeds of `cover` combine features instead of faults, and `feature_trial` runs them.
 """
 
 import atexit
@@ -16,8 +17,9 @@ from deploy.harness.case import catching
 from deploy.harness.namespaces import WORK
 from deploy.harness.objects import DEFAULT_NAMESPACE
 from deploy.harness.suite import Scenario
-from deploy.test.failover import model
+from deploy.test.failover import cover, model
 from deploy.test.failover.disturbed_trial import DisturbedTrial
+from deploy.test.failover.feature_trial import FeatureTrial
 from deploy.test.failover.lab import BACKEND_PORT, SUITE, Lab
 from deploy.test.failover.trial import Trial, timestamp
 
@@ -29,11 +31,22 @@ SHORT_SEEDS = (1, 2, 3, 4, 10, 20)
 BATCH = 10
 
 
+def plan_of(seed):
+    return cover.rows().get(seed) or model.plan(seed)
+
+
+def trial_of(lab, plan, number):
+    if isinstance(plan, cover.Row):
+        return FeatureTrial(lab, plan, number)
+    return (DisturbedTrial if plan.is_disturbed else Trial)(lab, plan, number)
+
+
 def start_cluster(lab, plan):
     lab.add_host("newcomer", 101)
     if plan.network == model.PUBLIC:
         lab.add_public_network()
-    lab.start()
+    is_pair = len(lab.nodes) == 2
+    lab.start(server_hosts=[lab.nodes[0].host] if is_pair else None)
     lab.keep_backends()
     for service in ("web", "headless"):
         lab.cluster.api(f"{DEFAULT_NAMESPACE}/services/{service}", method="DELETE")
@@ -43,7 +56,7 @@ def start_cluster(lab, plan):
 
 def run_seeds(case, seeds):
     """Runs the seeds that have the case's data plane. A cluster serves until a seed fails or needs another shape."""
-    plans = [plan for plan in sorted(map(model.plan, seeds), key=lambda plan: plan.shape) if plan.mode == case.mode]
+    plans = [plan for plan in sorted(map(plan_of, seeds), key=lambda plan: plan.shape) if plan.mode == case.mode]
     case.expect("a seed has this data plane", [] if plans else [f"none of {seeds} has"])
     lab, shape, failures = None, None, []
     for number, plan in enumerate(plans, 1):
@@ -54,7 +67,7 @@ def run_seeds(case, seeds):
             if problems := catching(functools.partial(start_cluster, lab, plan)):
                 failures.append((f"a cluster starts for seeds {[p.seed for p in plans[number - 1 :]]}", problems))
                 break
-        trial = (DisturbedTrial if plan.is_disturbed else Trial)(lab, plan, number)
+        trial = trial_of(lab, plan, number)
         started = time.monotonic()
         trial.run()
         notes = [f"{time.monotonic() - started:.0f} s", *trial.notes]
@@ -93,7 +106,7 @@ def keep_logs(trial):
 
 def register_batches(seeds):
     """Registers cases that together run `seeds`, each with few shapes so that it starts few clusters."""
-    plans = sorted(map(model.plan, seeds), key=lambda plan: (plan.shape, plan.seed))
+    plans = sorted(map(plan_of, seeds), key=lambda plan: (plan.shape, plan.seed))
     by_mode = {mode: [plan.seed for plan in plans if plan.mode == mode] for mode in model.MODES}
     for first in range(0, max(map(len, by_mode.values())), BATCH):
         batch = {mode: own[first : first + BATCH] for mode, own in by_mode.items()}
@@ -109,3 +122,7 @@ def random_faults(case):
 
 
 SUITE.scenarios[NAME] = Scenario("seeded combinations of faults, judged by a model", random_faults)
+for row in cover.rows().values():
+    other_modes = {mode: "the seed has another data plane" for mode in model.MODES if mode != row.mode}
+    run_row = functools.partial(run_seeds, seeds=[row.seed])
+    SUITE.scenarios[f"{NAME}-{row.seed}"] = Scenario(str(row), run_row, excluded=other_modes)

@@ -1,58 +1,15 @@
-"""A Routed pool, with BIRD and the shipped configuration on the nodes, and BIRD on the router."""
-
-import re
+"""Routed pools: with BIRD on the nodes and the gateway, or with address hooks."""
 
 from deploy.harness.case import differs
-from deploy.harness.namespaces import WORK
-from deploy.harness.network import FAMILIES, Host, Subnet
-from deploy.harness.system import DEPLOY
-from deploy.test.failover.lab import names, scenario
-
-EXAMPLE = DEPLOY / "examples/bird.conf"
-POOL = Subnet("192.0.2.0/24", "2001:db8:e::/64")
-REMOTE = Subnet("198.51.100.0/24", "2001:db8:c::/64")
-ROUTER = """
-router id 10.0.0.1;
-protocol device {}
-protocol bfd { interface "br0" { interval 100 ms; multiplier 3; }; }
-protocol kernel { merge paths; ipv4 { export all; }; }
-protocol kernel { merge paths; ipv6 { export all; }; }
-template bgp node { local as 65000; bfd on; hold time 9; connect delay time 1; error wait time 1, 2; }
-"""
-
-
-def start_bird(host, configuration):
-    file = WORK / f"bird-{host.name}.conf"
-    file.write_text(configuration)
-    host.start(file.stem, "bird", "-d", "-c", file, "-s", file.with_suffix(".ctl"))
-
-
-def start_routing(lab):
-    """Returns a client behind the router."""
-    remote = Host.create("remote")
-    lab.lan.connect("remote", remote, "eth0")
-    gateway = lab.lan.add_address("remote", REMOTE, 1)
-    remote.add_address("eth0", REMOTE, 2)
-    remote.route("add", None, gateway)
-    lab.lan.set_forwarding(True)
-    lab.lan.set_sysctls({f"ipv{family}/fib_multipath_hash_policy": 1 for family in FAMILIES})
-    sessions = [
-        f"protocol bgp from node {{ neighbor {address} as 65001; ipv{family} {{ import all; export none; }}; }}\n"
-        for node in lab.nodes
-        for family, address in node.ip.items()
-    ]
-    start_bird(lab.lan, ROUTER + "".join(sessions))
-    example = re.sub(
-        r"(?m)^(define ROUTER_IPV([46]) =).*$", lambda m: f"{m[1]} {lab.lan.ip[int(m[2])]};", EXAMPLE.read_text()
-    )
-    for node in lab.nodes:
-        start_bird(node.host, example)
-    return remote
+from deploy.harness.network import FAMILIES
+from deploy.test.failover.lab import NOT_IN_IPVS, names, scenario
+from deploy.test.failover.routing import POOL, add_remote_client, hook_program, next_hops, start_bgp, start_hook
 
 
 @scenario("routed", "a Routed pool with BIRD and deploy/examples/bird.conf")
 def routed(lab):
-    remote = start_routing(lab)
+    remote = add_remote_client(lab)
+    start_bgp(lab)
     lab.start()
     lab.create_pool("--mode=Routed", subnet=POOL)
     addresses = lab.create_load_balancer()
@@ -60,8 +17,7 @@ def routed(lab):
 
     def expect_next_hops(name, nodes):
         def problems(family):
-            route = lab.lan.run("ip", f"-{family}", "route", "show", addresses[family]).stdout.split()
-            return differs({node.name for node in lab.nodes if node.ip[family] in route}, names(nodes))
+            return differs(next_hops(lab, addresses[family], family), names(nodes))
 
         for family in FAMILIES:
             lab.eventually(f"{name} (IPv{family})", lambda family=family: problems(family))
@@ -83,3 +39,27 @@ def routed(lab):
     expect_next_hops("a drained node's route is withdrawn", [first, third])
     lab.cluster.cli("delete", "service", "public")
     expect_next_hops("the routes go with the Service", [])
+
+
+@scenario("floating-address", "an address goes to a node whose hook works", excluded=NOT_IN_IPVS)
+def floating_address(lab):
+    remote = add_remote_client(lab)
+    without_hook, failing, working = lab.nodes
+    address = POOL[200][4]
+    # Amazon Linux adds the addresses that the cloud has attached to a host.
+    working.host.run("ip", "address", "add", f"{address}/32", "dev", "eth0")
+    lab.start()
+    lab.expect_output("the node has the address", [address], "describe", "node", working.name)
+    start_hook(lab, failing)
+    hook_program(failing).write_text("#!/bin/sh\necho no credentials >&2\nexit 1\n")
+    start_hook(lab, working)
+    lab.create_pool("--mode=Routed", "--single-owner", subnet=POOL)
+    preferred = {"fairlead.io/preferred-nodes": f"{without_hook.name},{failing.name}"}
+    addresses = lab.create_load_balancer(annotations=preferred, ipFamilyPolicy="SingleStack")
+    lab.expect("the pool assigns that address", differs(addresses[4], address))
+    lab.eventually("it passes over both other nodes", lambda: differs(next_hops(lab, address, 4), {working.name}), 30)
+    lab.eventually("the client is served", lambda: lab.reach_problems(remote, address))
+    lab.expect_output("check tells of the hook", ["no credentials"], "check")
+    lab.case.expect_exit("why exits 0", 0, "why", "public")
+    lab.cut(working)
+    lab.case.expect_exit("why exits 1 without a working hook", 1, "why", "public")
