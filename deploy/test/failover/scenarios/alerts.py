@@ -82,7 +82,9 @@ def start(lab):
     address = lab.create_load_balancer()[4]
     spec = lab.get("public")["spec"]
     plan = SimpleNamespace(seed=0, mode=lab.case.mode, family=4, network=model.LAN, policy="Cluster")
-    injector = Injector(lab, plan, [spec["clusterIP"], address], spec["ports"][0]["nodePort"], BACKEND_PORT)
+    injector = Injector(
+        lab, plan, [spec["clusterIP"], address], [spec["ports"][0]["nodePort"]], [BACKEND_PORT], lab.client
+    )
     prometheus = Prometheus(lab)
     Sampler(lab.client, address, SERVICE_PORT)
     for node in lab.nodes:
