@@ -4,9 +4,9 @@
 //! several hosts gives one Service.
 
 use super::local_service::ServiceWriter;
-use super::{ExposeArgs, remove};
+use super::{ExposeArgs, parse_pairs, remove, workload_file};
 use crate::client::kinds::SERVICES;
-use crate::client::output::{DisplayObject, Format, to_yaml_string};
+use crate::client::output::{DisplayObject, Format};
 use crate::client::setup::hosts_client::{OwnIdentity, known_servers};
 use crate::client::setup::installed::Installed;
 use crate::client::setup::layout::EXPOSED_HEADER;
@@ -19,7 +19,7 @@ use fairlead_agent::workload::exposure;
 use fairlead_proto::model::{DEFAULT_NAMESPACE, exposed};
 use fairlead_proto::v1::{ExposeRequest, ExposeResponse, Object, ServicePort, ServiceSpec, object};
 use fairlead_proto::{half_open, manifest};
-use serde_json::{Value, json};
+use serde_json::{Map, Value, json};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -31,9 +31,6 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often the port is tried, with growing pauses of 2.8 s in total.
 const LISTEN_ATTEMPTS: u32 = 8;
-/// Follows the header in the file of a TCP port.
-const PROBE_NOTE: &str =
-    "# The probe completes no connection. To keep that after an edit, add `halfOpen: true` to tcpSocket.\n";
 
 /// What is exposed.
 #[derive(Debug, PartialEq, Eq)]
@@ -61,12 +58,15 @@ impl<'a> Source<'a> {
 }
 
 /// A local port and its Service.
-#[derive(Debug, PartialEq, Eq)]
+#[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Exposure {
     pub namespace: String,
     pub name: String,
-    unit: Option<String>,
-    hostname: Option<String>,
+    pub unit: Option<String>,
+    pub hostname: Option<String>,
+    /// The labels to set on the pod.
+    pub labels: Map<String, Value>,
+    pub priority: Option<i32>,
     /// 0 if all ports of a unit are removed.
     pub local_port: u16,
     pub protocol: String,
@@ -104,7 +104,12 @@ impl Exposure {
         let hostname = args.hostname.clone();
         let is_hostname = hostname.as_deref().is_none_or(fairlead_proto::convert::is_dns1123_label);
         anyhow::ensure!(is_hostname, "--hostname must have 1 to 63 lowercase letters, digits and '-', and no dot");
+        let labels =
+            args.pod_labels.as_deref().map(parse_pairs).transpose().map_err(request_error)?.unwrap_or_default();
+        anyhow::ensure!(!labels.contains_key(exposed::LABEL), "--pod-labels: the Service needs {}", exposed::LABEL);
         Ok(Self {
+            labels,
+            priority: args.priority,
             hostname,
             namespace: namespace.into(),
             name: name.into(),
@@ -112,20 +117,6 @@ impl Exposure {
             local_port,
             protocol,
         })
-    }
-
-    fn workload_file(&self, port_name: &str) -> anyhow::Result<String> {
-        let unit = self.unit.as_deref();
-        let mut workload =
-            exposure::document(&self.namespace, &self.name, port_name, self.local_port, &self.protocol, unit);
-        if let Some(hostname) = &self.hostname {
-            workload["hostname"] = json!(hostname);
-            workload["subdomain"] = json!(self.name);
-        }
-        let note = if self.protocol == "TCP" { PROBE_NOTE } else { "" };
-        let text = format!("{EXPOSED_HEADER}{note}{}", to_yaml_string(&workload).map_err(request_error)?);
-        fairlead_agent::workload::spec::parse_file(&text).map_err(anyhow::Error::msg)?;
-        Ok(text)
     }
 
     /// Returns the file for the pods' port of this name.
@@ -179,7 +170,7 @@ pub async fn run(global: &GlobalOptions, args: &ExposeArgs, source: &Source<'_>)
     let exposure = Exposure::new(source, args, namespace.map_or(DEFAULT_NAMESPACE, String::as_str))?;
     let format = Format::parse(args.write.output.as_deref()).map_err(request_error)?;
     if !args.remove {
-        exposure.workload_file(exposed::PORT_NAME)?;
+        workload_file::render(&exposure, exposed::PORT_NAME, None)?;
     }
     require_root()?;
     let installed = Installed::read()?;
@@ -202,7 +193,10 @@ pub async fn run(global: &GlobalOptions, args: &ExposeArgs, source: &Source<'_>)
     let earlier_port = read_local_port(&path);
     let is_free = !files::is_present(&path) || earlier_port.is_some();
     anyhow::ensure!(is_free, "{} exists already; choose another --name", path.display());
-    let text = exposure.workload_file(&port_name)?;
+    let old_text = read_small_file(&path).ok();
+    let text = workload_file::render(&exposure, &port_name, old_text.as_deref());
+    let text = text.with_context(|| format!("{} is invalid, so nothing was changed", path.display()))?;
+    let is_file_changed = old_text.as_ref() != Some(&text);
     let existing = exposure.manifest(before.clone());
     let has_port = spec_of(&before).is_some_and(|spec| exposed::find_port(spec, port, &exposure.protocol).is_some());
     let needs_change = existing.as_ref().is_some_and(|service| !has_port || writer.differs_from_flags(service));
@@ -210,7 +204,7 @@ pub async fn run(global: &GlobalOptions, args: &ExposeArgs, source: &Source<'_>)
         let steps = Steps { dry_run: true };
         existing.is_none().then(|| steps.begin(&format!("Creating service/{}", exposure.name)));
         needs_change.then(|| steps.begin(&format!("Changing service/{}", exposure.name)));
-        steps.begin(&format!("Writing {}", path.display()));
+        is_file_changed.then(|| steps.begin(&format!("Writing {}", path.display())));
         return Ok(());
     }
     match &existing {
@@ -218,7 +212,10 @@ pub async fn run(global: &GlobalOptions, args: &ExposeArgs, source: &Source<'_>)
         Some(service) if needs_change => writer.extend(service, port).await?,
         Some(_) => {}
     }
-    files::replace(&path, text.as_bytes()).with_context(|| format!("failed to write {}", path.display()))?;
+    if is_file_changed {
+        let written = files::replace_keeping_access(&path, text.as_bytes());
+        written.with_context(|| format!("failed to write {}", path.display()))?;
+    }
     let service = exposure.manifest(wait_until_ready(&node, &exposure, port, is_serving).await?);
     let service = service.context("the Service was deleted")?;
     let action = match (&existing, earlier_port) {
@@ -383,7 +380,8 @@ mod tests {
     fn parse(line: &str) -> Option<Result<NameUnitAndPort, String>> {
         let args = Command::parse_from(["expose"].into_iter().chain(line.split(' '))).args;
         let exposure = Exposure::new(&Source::parse(&args.target)?, &args, "default");
-        let checked = exposure.and_then(|exposure| exposure.workload_file(exposed::PORT_NAME).map(|_| exposure));
+        let checked =
+            exposure.and_then(|exposure| workload_file::render(&exposure, exposed::PORT_NAME, None).map(|_| exposure));
         Some(
             checked
                 .map(|exposure| (exposure.name, exposure.unit, exposure.local_port))
@@ -410,7 +408,7 @@ mod tests {
             let (namespace, name, protocol) = ("default".into(), "web".into(), "TCP".into());
             let mut spec = ServiceSpec::default();
             exposed::add_port(&mut spec, 80, "TCP");
-            Exposure { namespace, name, unit: None, hostname: None, local_port, protocol }.default_port(&spec, |_| here)
+            Exposure { namespace, name, local_port, protocol, ..Exposure::default() }.default_port(&spec, |_| here)
         };
         assert_eq!([port(8000, None), port(8000, Some(8000)), port(8443, Some(8000))], [80, 80, 8443]);
     }
@@ -424,6 +422,8 @@ mod tests {
             ("unit web@1 --port 80", "pass --name"),
             ("unit web* --port 80 --name web", "web*"),
             ("unit nginx", "--port"),
+            ("unit nginx --port 80 --priority -5000", "priority"),
+            ("unit nginx --port 80 --pod-labels tier=a/b", "labels"),
             ("port 80 --name web --protocol icmp", "--protocol"),
         ] {
             let error = parse(line).unwrap().unwrap_err();

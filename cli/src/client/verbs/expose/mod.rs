@@ -3,6 +3,7 @@
 mod local;
 mod local_service;
 mod remove;
+mod workload_file;
 
 use super::manifests::{ManifestWriter, WriteArgs, WriteMode};
 use crate::client::failure::Failure;
@@ -64,6 +65,12 @@ pub struct ExposeArgs {
     /// Give this host's port or unit the DNS name HOSTNAME.SERVICE, and use it in SRV and PTR records
     #[arg(long)]
     hostname: Option<String>,
+    /// Labels to set on the pod of this host's port or unit, as KEY=VALUE,…; a new pod also gets app=NAME
+    #[arg(long)]
+    pod_labels: Option<String>,
+    /// Priority of this host's port or unit; with a lower one than the others, it is a backup [default: 0]
+    #[arg(long, allow_negative_numbers = true)]
+    priority: Option<i32>,
     /// Take this host's port or unit out of the Service again, or only its --port. A port that no other host exposes is
     /// removed from the Service, and the Service with its last port
     #[arg(long)]
@@ -104,6 +111,9 @@ pub async fn run(global: &GlobalOptions, args: &ExposeArgs) -> Result<(), Failur
     }
     if args.hostname.is_some() {
         return Err(Failure::local("--hostname is only for a port or unit of this host; set the pod's spec.hostname"));
+    }
+    if args.pod_labels.is_some() || args.priority.is_some() {
+        return Err(Failure::local("--pod-labels and --priority are only for a port or unit of this host"));
     }
     let targets = Targets::parse(&args.target)?;
     if args.files.filename.is_empty() && targets.is_empty() {
