@@ -209,9 +209,9 @@ mod tests {
     #[test]
     fn update_touches_only_changed_elements() {
         let table = |port| inputs(&[("192.0.2.200", 80), ("192.0.2.201", port)]).inet_table(false).unwrap();
-        assert_eq!(table(80).script(INET, Some(&table(80))), "");
+        assert_eq!(table(80).script_after(INET, Some(&table(80))), "");
         assert_eq!(
-            table(443).script(INET, Some(&table(80))),
+            table(443).script_after(INET, Some(&table(80))),
             "delete element inet fairlead-pools served4 { 192.0.2.201 . tcp . 80 }\n\
              add element inet fairlead-pools served4 { 192.0.2.201 . tcp . 443 }\n"
         );
@@ -219,7 +219,7 @@ mod tests {
 
     #[test]
     fn router_keeps_sending_redirects() {
-        let script = |is_router| inputs(&[("2001:db8::200", 80)]).inet_table(is_router).unwrap().script(INET, None);
+        let script = |is_router| inputs(&[("2001:db8::200", 80)]).inet_table(is_router).unwrap().script(INET);
         assert!(script(false).contains("nd-redirect") && !script(true).contains("nd-redirect"));
     }
 }

@@ -19,6 +19,9 @@ pub(crate) const PODS_TABLE: &str = "fairlead-pods";
 /// Enforces NetworkPolicies.
 pub(crate) const POLICY_TABLE: &str = "fairlead-policy";
 
+/// The one table that a second process, the DNS standby, writes too.
+pub(crate) const SHARED_TABLE: &str = DNS_TABLE;
+
 /// The names of the nftables tables. Each may exist in several families.
 pub(crate) const TABLES: [&str; 8] =
     [DNS_TABLE, OUTLIER_TABLE, POOLS_TABLE, PROBES_TABLE, BRIDGES_TABLE, UPLINKS_TABLE, PODS_TABLE, POLICY_TABLE];

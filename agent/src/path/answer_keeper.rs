@@ -86,7 +86,7 @@ fn sync_family(
 /// Asks `nft` whether it could write the table.
 fn choose_keeper(inventory: &Inventory, family: Family) -> Result<Keeper, KernelError> {
     let table = TableKeeper::new(inventory, family.into(), PROBES_TABLE);
-    let script = answer_rules::nftables_table(family).script(table.id(), None);
+    let script = answer_rules::nftables_table(family).script(table.id());
     match run(None, "nft", &["--check", "--file", "-"], &script) {
         Ok(_) => Ok(Keeper::Table(table)),
         // `nft` hung or could not be started, which says nothing about the kernel.

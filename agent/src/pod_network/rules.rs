@@ -391,7 +391,7 @@ mod tests {
             let expected = "add element inet t ip-pods { 10.244.2.0/24 }\n\
                             add element inet t ip6-pods { fd00:244:0:2::/64 }\n\
                             add element inet t ip-nodes { 10.1.0.3 }\n";
-            let script = after.script(TableId { family: TableFamily::Inet, name: "t" }, Some(&before));
+            let script = after.script_after(TableId { family: TableFamily::Inet, name: "t" }, Some(&before));
             let rest = script.strip_prefix(expected).expect(&script);
             assert!(rest.lines().all(|line| line.starts_with("add element") && line.contains("-gateways")), "{rest}");
         }

@@ -21,13 +21,18 @@ impl HostPolicy {
         Self { state_dir: state_dir.to_owned() }
     }
 
-    /// Removes the rules. They stay away until [`Self::restore`], even after a reboot.
+    /// Removes the rules that drop packets. They stay away until [`Self::restore`], even after a reboot.
     ///
     /// # Errors
     /// The state directory cannot be written, or `nft` fails.
     pub fn lift(&self) -> io::Result<()> {
         std::fs::File::create(self.state_dir.join(LIFTED_FILE))?;
-        remove_tables(POLICY_TABLE).map_err(io::Error::other)
+        remove_tables(POLICY_TABLE).map_err(io::Error::other)?;
+        // The way out must not depend on the saved state, nor the stamps on an agent that may hang.
+        if let Err(error) = self.install_saved() {
+            tracing::warn!(%error, "this host's clients cannot reach the isolated pods of other nodes");
+        }
+        Ok(())
     }
 
     /// Undoes [`Self::lift`].
@@ -40,14 +45,18 @@ impl HostPolicy {
         self.load()
     }
 
-    /// Installs the rules that the agent last had, unless they are lifted or the agent runs and does so itself.
+    /// Installs the rules that the agent last had, as far as they are not lifted. A running agent does so itself.
     ///
     /// # Errors
     /// The state directory cannot be read, or `nft` fails.
     pub fn load(&self) -> io::Result<()> {
-        if store::is_in_use(&self.state_dir) || self.state_dir.join(LIFTED_FILE).exists() {
+        if store::is_in_use(&self.state_dir) {
             return Ok(());
         }
+        self.install_saved()
+    }
+
+    fn install_saved(&self) -> io::Result<()> {
         let Some(saved) = Saved::read(&self.state_dir)? else { return Ok(()) };
         let view = store::read_state(&self.state_dir)?.view.policy;
         if view.is_empty() {
@@ -55,10 +64,11 @@ impl HostPolicy {
         }
         let mut enforcer = Enforcer::new(saved.settings.clone(), &Inventory::default());
         enforcer.set_view(&view);
-        enforcer.set_announced(enforcer.reported_destinations());
+        enforcer.set_lifted(self.state_dir.join(LIFTED_FILE).exists());
+        enforcer.set_bridges(saved.bridges());
         enforcer.set_released(saved.attachments());
         enforcer.set_local_pods(saved.pods.into_iter().map(|local| local.pod));
-        enforcer.sync(false).map_err(io::Error::other)
+        enforcer.sync().map_err(io::Error::other)
     }
 
     /// Returns whether the agent has installed the rules for `unit` as it runs now, or the mode is off.

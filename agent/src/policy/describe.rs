@@ -1,5 +1,6 @@
 //! Describes one workload of this host by the addresses and ports through which it is reached. Pure.
 
+use super::bound_ports::{BoundPort, Listeners};
 use super::saved::LocalPod;
 use crate::plan::published::PublishedPorts;
 use crate::plan::service::Protocol;
@@ -9,7 +10,7 @@ use crate::workload::sockets::ENGINES;
 use fairlead_proto::v1::{PodPlacement, PolicyPod, PolicyPort};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 /// SSH and the default ports of Fairlead. They are never filtered, so that no policy can lock anyone out.
 const RESERVED_TCP_PORTS: [u32; 6] = [22, 7400, 7401, 7443, 7490, 7491];
@@ -22,6 +23,8 @@ pub(super) struct Host {
     pub addresses: Vec<IpAddr>,
     /// The networks that only this host leads to.
     pub guest_networks: Vec<IpNet>,
+    /// Those of them whose bridges lead to no other machine.
+    pub private_networks: Vec<IpNet>,
     pub published: PublishedPorts,
     /// The ports of the servers on this host.
     pub server_ports: BTreeSet<u32>,
@@ -48,7 +51,8 @@ pub(super) fn describe(desired: &DesiredPod, discovered: &Discovered, host: &Hos
 
     let is_behind_host =
         |ip: &IpAddr| attached.contains_key(ip) || host.guest_networks.iter().any(|it| it.contains(ip));
-    let listens_on_host = own.is_empty();
+    let is_unpublished = container.is_some_and(|container| container.unpublished.is_some());
+    let listens_on_host = own.is_empty() && !is_unpublished;
     if !own.iter().all(is_behind_host) {
         pod.set_placement(PodPlacement::Elsewhere);
     } else if is_container {
@@ -82,6 +86,56 @@ pub(super) fn describe(desired: &DesiredPod, discovered: &Discovered, host: &Hos
         unit: desired.unit.clone().unwrap_or_default(),
         bridge_ports: attached.iter().map(|(ip, port)| (ip.to_string(), *port)).collect::<BTreeMap<_, _>>(),
     }
+}
+
+/// Returns the ports that a pod has at single addresses of the host.
+pub(super) fn declared_sockets(pod: &PolicyPod) -> impl Iterator<Item = BoundPort> {
+    pod.ports.iter().filter_map(|port| {
+        let address = SocketAddr::new(port.host_address.parse().ok()?, port.host_port.try_into().ok()?);
+        Some((port.protocol.clone(), address))
+    })
+}
+
+/// Extends the ports that a workload has at one address to the host's others, since its program may listen on all. It
+/// leaves out those that belong to other workloads or containers (`declared`), or to another user's socket (`bound`).
+pub(super) fn extend_to_all_addresses(pod: &mut PolicyPod, host: &Host, declared: &[BoundPort], bound: &Listeners) {
+    const ROOT: u32 = 0;
+    const DNS_PORT: u16 = 53;
+    let own: Vec<BoundPort> = declared_sockets(pod).collect();
+    let mut extended = Vec::new();
+    for port in std::mem::take(&mut pod.ports) {
+        let Ok(named_address) = port.host_address.parse::<IpAddr>() else {
+            extended.push(port);
+            continue;
+        };
+        let shares_port = |(protocol, address): &&BoundPort| {
+            *protocol == port.protocol && u32::from(address.port()) == port.host_port
+        };
+        // It is known only if the program listens at single addresses. Many programs run as root.
+        let user = own.iter().filter(shares_port).find_map(|socket| bound.get(socket));
+        let has_same_user = |other: &BoundPort| user.is_some_and(|id| *id != ROOT) && bound.get(other) == user;
+        let others = declared.iter().chain(bound.keys()).filter(shares_port).filter(|other| !own.contains(other));
+        let (same_program, foreign): (Vec<_>, Vec<_>) =
+            others.partition(|other| has_same_user(other) && !declared.contains(other));
+        if user.is_none() && foreign.is_empty() {
+            extended.push(PolicyPort { host_address: String::new(), ..port });
+            continue;
+        }
+        let is_host_resolver = |address: SocketAddr| address.ip().is_loopback() && address.port() == DNS_PORT;
+        if let Some((_, address)) = foreign.iter().find(|it| !declared.contains(it) && !is_host_resolver(it.1)) {
+            pod.ingress_gap = format!("{address} stays open, because the socket there may be another program's");
+        }
+        let mut addresses = BTreeSet::from([named_address]);
+        addresses.extend(same_program.iter().map(|(_, address)| address.ip()));
+        if user.is_none() {
+            addresses.extend(host.addresses.iter().copied());
+            addresses.extend([IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()]);
+            addresses.retain(|address| foreign.iter().all(|(_, other)| other.ip() != *address));
+        }
+        extended.extend(addresses.iter().map(|ip| PolicyPort { host_address: ip.to_string(), ..port.clone() }));
+    }
+    extended.dedup();
+    pod.ports = extended;
 }
 
 /// Returns an empty name if the user is not known.
@@ -170,4 +224,34 @@ fn add_forwarding(port: &mut PolicyPort, host: &Host) {
         addresses.filter_map(|ip| host.published.container(protocol, SocketAddr::new(*ip, number), &host.addresses));
     let targets: BTreeSet<SocketAddr> = targets.collect();
     port.forwarded_to = targets.iter().map(ToString::to_string).collect();
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the addresses at which a pod at 10.0.0.5 is isolated, and whether it has a gap.
+    fn extend(sockets: &[(&str, u32)]) -> (String, bool) {
+        let port = PolicyPort {
+            protocol: "TCP".into(),
+            host_address: "10.0.0.5".into(),
+            host_port: 6379,
+            ..PolicyPort::default()
+        };
+        let mut pod = PolicyPod { ports: vec![port], ..PolicyPod::default() };
+        let bound = sockets.iter().map(|(address, user)| (("TCP".into(), address.parse().unwrap()), *user));
+        extend_to_all_addresses(&mut pod, &Host::default(), &[], &bound.collect());
+        let addresses: Vec<_> = pod.ports.iter().map(|port| port.host_address.as_str()).collect();
+        (addresses.join(" "), !pod.ingress_gap.is_empty())
+    }
+
+    #[test]
+    fn a_port_is_isolated_where_its_program_listens() {
+        let (named, loopback) = ("10.0.0.5:6379", "127.0.0.1:6379");
+        assert_eq!(extend(&[]), (String::new(), false));
+        assert_eq!(extend(&[(named, 70)]), ("10.0.0.5".into(), false));
+        assert_eq!(extend(&[(named, 70), (loopback, 70)]), ("10.0.0.5 127.0.0.1".into(), false));
+        assert_eq!(extend(&[(named, 70), (loopback, 71)]), ("10.0.0.5".into(), true));
+        assert_eq!(extend(&[(named, 0), (loopback, 0)]), ("10.0.0.5".into(), true));
+    }
 }

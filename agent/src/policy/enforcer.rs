@@ -2,9 +2,9 @@
 //!
 //! Everything here blocks, and acts in the calling thread's network namespace.
 
-use super::compiler::model::{Model, PodId, parse_all};
+use super::compiler::model::{Bridges, Model, PodId, parse_all};
 use super::compiler::ruleset::{Key, Role};
-use super::compiler::{Announced, Change, Compiler};
+use super::compiler::{Change, Compiler};
 use super::denials::{self, Attempt, DenialSet, History, direction_name};
 use super::fixed_chains::{self, Layout};
 use super::guard::Attachment;
@@ -33,8 +33,9 @@ pub(super) struct Enforcer {
     view: PolicyView,
     /// This node's workloads as it sees them itself, which is sooner than the view has them.
     local: BTreeMap<PodId, PolicyPod>,
-    /// The same as the other nodes get them.
-    reported: BTreeMap<PodId, PolicyPod>,
+    /// The cluster's mode. The compilers get another while the rules are lifted.
+    mode: PolicyMode,
+    is_lifted: bool,
     host: PolicyTable,
     /// Its compiler gets only the local pods with addresses, because no others are on this host's bridges.
     bridge: PolicyTable,
@@ -75,7 +76,8 @@ impl Enforcer {
             settings,
             view: PolicyView::default(),
             local: BTreeMap::new(),
-            reported: BTreeMap::new(),
+            mode: PolicyMode::Off,
+            is_lifted: false,
             bridge_ports: BTreeMap::new(),
             remote_owners: BTreeMap::new(),
             reused: BTreeSet::new(),
@@ -89,16 +91,15 @@ impl Enforcer {
         self.host.compiler.model()
     }
 
-    /// Takes a new version of the view, in O(changes). Returns whether [`Self::reported_destinations`] may differ.
-    pub fn set_view(&mut self, view: &PolicyView) -> bool {
+    /// Takes a new version of the view, in O(changes).
+    pub fn set_view(&mut self, view: &PolicyView) {
         let previous = std::mem::replace(&mut self.view, view.clone());
         let mut nodes = None;
         let mut pods = BTreeSet::new();
-        let mut is_report_changed = false;
         for [old, new] in view.changes_since(&previous) {
             let exists = new.is_some();
             match new.or(old) {
-                Some(Entry::Mode(mode)) => self.apply(Change::Mode(PolicyMode::try_from(mode).unwrap_or_default())),
+                Some(Entry::Mode(mode)) => self.mode = PolicyMode::try_from(mode).unwrap_or_default(),
                 Some(Entry::Namespace(it)) => self.apply(Change::Namespace(it.name.clone(), exists.then_some(it))),
                 Some(Entry::Policy(source)) => {
                     let policy = exists.then(|| Arc::new(Policy::parse(&source)));
@@ -110,21 +111,29 @@ impl Enforcer {
                     self.has_new_peer |= node.active && !was_active;
                     nodes.extend(exists.then(|| (node.name.clone(), node)));
                 }
-                Some(Entry::Workload(pod)) if pod.node == self.settings.node => {
-                    self.reported.remove(pod.id().as_str());
-                    self.reported.extend(exists.then(|| (pod.id().into(), pod)));
-                    is_report_changed = true;
-                }
+                Some(Entry::Workload(pod)) if pod.node == self.settings.node => {}
                 Some(Entry::Workload(pod) | Entry::Pod(pod)) => drop(pods.insert(PodId::from(pod.id()))),
                 None => {}
             }
         }
         if let Some(nodes) = nodes {
             self.apply(Change::Nodes(nodes));
-            is_report_changed = true;
         }
+        self.set_lifted(self.is_lifted);
         pods.into_iter().for_each(|id| self.refresh_pod(id));
-        is_report_changed
+    }
+
+    /// Lifted rules drop nothing. They still stamp, or other nodes would shut this one's allowed clients out.
+    pub fn set_lifted(&mut self, is_lifted: bool) {
+        self.is_lifted = is_lifted;
+        let mode = if is_lifted { PolicyMode::Audit } else { self.mode };
+        if mode != self.model().mode {
+            self.apply(Change::Mode(mode));
+        }
+    }
+
+    pub fn is_lifted(&self) -> bool {
+        self.is_lifted
     }
 
     pub fn set_local_pods(&mut self, pods: impl Iterator<Item = PolicyPod>) {
@@ -171,23 +180,6 @@ impl Enforcer {
         }
     }
 
-    /// Returns the local destinations that a node with the same view knows.
-    pub fn reported_destinations(&self) -> Announced {
-        let mut destinations = Announced::new();
-        for (id, pod) in &self.reported {
-            destinations.extend(self.model().destinations_of(pod).into_iter().map(|(key, _)| (id.clone(), key)));
-        }
-        destinations
-    }
-
-    pub fn announced(&self) -> &Announced {
-        self.host.compiler.announced()
-    }
-
-    pub fn set_announced(&mut self, announced: Announced) {
-        self.host.compiler.set_announced(announced);
-    }
-
     pub fn set_released(&mut self, released: impl Iterator<Item = Attachment>) {
         if self.bridge_ports.len() > MAX_REMEMBERED_ADDRESSES {
             self.bridge_ports.clear();
@@ -204,10 +196,9 @@ impl Enforcer {
         self.bridge.compiler.ruleset.set_members(Role::Released, |_| true, &keys);
     }
 
-    /// Takes the host's addresses in the networks of its containers.
-    pub fn set_gateways(&mut self, gateways: BTreeSet<IpAddr>) {
-        if gateways != self.model().gateways {
-            self.apply(Change::Gateways(gateways));
+    pub fn set_bridges(&mut self, bridges: Bridges) {
+        if bridges != self.model().bridges {
+            self.apply(Change::Bridges(bridges));
         }
     }
 
@@ -217,15 +208,17 @@ impl Enforcer {
         node.map(|node| parse_all(&node.pod_cidrs).collect()).unwrap_or_default()
     }
 
-    /// Returns whether any policy drops packets.
+    /// Returns whether any policy drops packets, unless the rules are lifted.
     pub fn is_enforcing(&self) -> bool {
-        self.model().policies.keys().any(|name| !self.model().is_audited(&name.namespace))
+        let Model { policies, namespaces, .. } = self.model();
+        let is_enforced = |name: &NamespacedName| namespaces.get(&name.namespace).is_none_or(|it| !it.audited);
+        self.mode == PolicyMode::Enforce && policies.keys().any(is_enforced)
     }
 
     /// Guards the pod network, where any new address may be an isolated pod's, and the other containers' addresses that
     /// have rules of their own.
     fn update_guarded(&mut self) {
-        let mut networks = if self.is_enforcing() { self.pod_ranges() } else { Vec::new() };
+        let mut networks = if self.is_enforcing() && !self.is_lifted { self.pod_ranges() } else { Vec::new() };
         let compiler = &mut self.bridge.compiler;
         let on_other_bridges = compiler.model().pods.values().filter(|pod| !pod.bridge_addresses.is_empty());
         for pod in on_other_bridges.filter(|pod| compiler.is_concerned(pod)) {
@@ -260,8 +253,8 @@ impl Enforcer {
         }
     }
 
-    /// Writes what has changed. With `is_lifted`, or without any policy, it removes the tables.
-    pub fn sync(&mut self, is_lifted: bool) -> Result<(), KernelError> {
+    /// Writes what has changed. Without any policy, it removes the tables.
+    pub fn sync(&mut self) -> Result<(), KernelError> {
         if std::mem::take(&mut self.is_guard_stale) {
             self.update_guarded();
         }
@@ -271,7 +264,7 @@ impl Enforcer {
         let has_users = clients.keys().any(|key| matches!(key, Key::User(_)));
         // A chain stays when its last client goes, or each restart of that client would rewrite the table.
         let installed = self.host.layout.clone().unwrap_or_default();
-        let layout = (!is_lifted && !policies.is_empty()).then(|| Layout {
+        let layout = (!policies.is_empty()).then(|| Layout {
             is_ipvs: self.settings.is_ipvs,
             may_rewrite_headers: may_rewrite_headers(),
             probing_users: self.settings.own_users().collect(),

@@ -5,14 +5,13 @@
 
 use super::denials::DenialSet;
 use super::render::{INTERFACE_FLAG, address_type};
+use super::stamps::{self, WATCHED_MARK};
 use crate::kernel::keeper::{Set, Table, TableChain, match_family};
 use crate::kernel::snapshot::PROBE_PORT;
-use crate::packet::tcp::PROBE_WINDOW;
 use crate::plan::Family;
 use crate::plan::host::DNS_ADDRESS;
 use crate::plan::nftables::set::family_name;
-use crate::pod_network::CAUGHT_PROBE_SEQUENCE;
-use fairlead_proto::half_open::PROBE_HOP_LIMIT;
+use crate::traffic::denied;
 use fairlead_proto::model::pod_network::{VXLAN_PORT, WIREGUARD_PORT};
 use fairlead_proto::model::policy::Direction;
 use ipnet::IpNet;
@@ -25,15 +24,12 @@ const IPVS_HOOKS: [(&str, i32); 2] = [("input", 104), ("postrouting", 84)];
 /// Before the pod network redirects frames to the host.
 const GUARD_PRIORITY: i32 = -260;
 const BRIDGE_PRIORITY: i32 = -190;
-/// A probe is still recognized after this many routers.
-const MAX_PROBE_HOPS: u8 = 16;
-const USUAL_HOP_LIMIT: u8 = 64;
 
-const POLICY_PROTOCOLS: &str = "{ tcp, udp, sctp }";
-const PORT: &str = "meta l4proto . th dport";
+pub(super) const POLICY_PROTOCOLS: &str = "{ tcp, udp, sctp }";
+pub(super) const PORT: &str = "meta l4proto . th dport";
 const ORIGINAL_PORT: &str = "meta l4proto . ct original proto-dst";
 /// Such a segment opens no connection. It may belong to one that conntrack has forgotten, or never tracks.
-const IS_LATER_SEGMENT: &str = "tcp flags & (syn | ack) != syn";
+pub(super) const IS_LATER_SEGMENT: &str = "tcp flags & (syn | ack) != syn";
 
 /// What the fixed chains depend on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -64,7 +60,13 @@ pub(super) fn host_table(layout: &Layout) -> Table {
         let sees_containers = hook != "output";
         let has_egress = (sees_users && layout.restricts_users) || (sees_containers && layout.restricts_addresses);
         for (offset, direction) in (0..).zip(directions(has_egress)) {
-            let mut rules = vec!["ct state established,related accept".to_owned()];
+            let mut rules = match *direction {
+                "egress" => vec!["ct state established,related accept".to_owned()],
+                _ => vec![
+                    format!("ct state established,related ct mark & {WATCHED_MARK:#x} == 0 accept"),
+                    "ct direction reply accept".to_owned(),
+                ],
+            };
             if hook == arrival.0 {
                 // It was judged on its way out, where its user was known.
                 rules.push("iif \"lo\" accept".to_owned());
@@ -74,7 +76,8 @@ pub(super) fn host_table(layout: &Layout) -> Table {
             chains.push(TableChain::base(&name, &format!("filter hook {hook}"), priority + offset, rules));
         }
     }
-    chains.extend(host_ingress_chains(layout));
+    let check = [stamps::select_marked(), look_up_host_destination("ingress")].concat();
+    chains.push(TableChain::regular("check-ingress", check));
 
     // The tunnel's packet still belongs to the client's socket.
     let tunnel = format!("udp dport {VXLAN_PORT}-{WIREGUARD_PORT}");
@@ -91,50 +94,14 @@ pub(super) fn host_table(layout: &Layout) -> Table {
         "ip daddr 127.0.0.53 th dport 53 accept".to_owned(),
     ];
     chains.extend(shared_chains(egress, exemptions));
-    Table { sets: DenialSet::all().map(DenialSet::declare).collect(), chains }
-}
-
-fn host_ingress_chains(layout: &Layout) -> [TableChain; 4] {
-    let hop_limit = |ip: &str| if ip == "ip" { "ip ttl" } else { "ip6 hoplimit" };
-    let (lowest, highest) = (PROBE_HOP_LIMIT - MAX_PROBE_HOPS, PROBE_HOP_LIMIT + MAX_PROBE_HOPS);
-    let mut check = per_family(|ip| format!("{} {lowest}-{highest} jump like-probe", hop_limit(ip)));
-    check.extend(look_up_host_destination("ingress"));
-
-    // Any process can choose its hop limit, so every node takes the mark off what is not Fairlead's.
-    let mut like_probe = Vec::from_iter(layout.probing_users.iter().map(|user| format!("meta skuid {user} accept")));
-    like_probe.extend(per_family(|ip| {
-        format!("{ip} saddr @peer-{ip}-networks {} <= {PROBE_HOP_LIMIT} accept", hop_limit(ip))
-    }));
-    if layout.may_rewrite_headers {
-        let unmark = |ip: &str| format!("meta l4proto {POLICY_PROTOCOLS} {} set {USUAL_HOP_LIMIT}", hop_limit(ip));
-        like_probe.extend(per_family(unmark));
-    } else {
-        like_probe.push(format!("meta l4proto {POLICY_PROTOCOLS} drop"));
-    }
-
-    let mut exempt = per_family(|ip| format!("{ip} saddr @peer-{ip}-networks goto from-peer"));
-    exempt.extend(per_family(|ip| format!("{ip} saddr @peer-{ip}-addresses goto from-peer")));
-    for range in &layout.pod_ranges {
-        // The pod network drops this probe of its own before it leaves the host.
-        let is_caught = format!("tcp window {PROBE_WINDOW} tcp sequence {CAUGHT_PROBE_SEQUENCE} tcp flags == syn");
-        exempt.push(format!("{} saddr {range} {is_caught} accept", family_name(Family::from_ip(range.addr()))));
-    }
-
-    // The other node has judged the destination that it saw. That says nothing about what is behind a NodePort.
-    let mut from_peer = per_family(|ip| format!("ct original {ip} daddr @judged-{ip}-addresses accept"));
-    from_peer.extend(per_family(|ip| format!("{} @judged-{ip}-ports accept", original_port(ip))));
-    from_peer.extend(per_family(|ip| format!("ct state untracked {ip} daddr @judged-{ip}-addresses accept")));
-    from_peer.extend(per_family(|ip| format!("ct state untracked {ip} daddr . {PORT} @judged-{ip}-ports accept")));
-    [
-        TableChain::regular("check-ingress", check),
-        TableChain::regular("like-probe", like_probe),
-        TableChain::regular("exempt-ingress", exempt),
-        TableChain::regular("from-peer", from_peer),
-    ]
+    let mut table = Table { sets: DenialSet::all().map(DenialSet::declare).collect(), chains };
+    stamps::add_to(&mut table, layout);
+    denied::add_to(&mut table);
+    table
 }
 
 /// `nft` needs the match of the protocol to know the type of conntrack's port.
-fn original_port(ip: &str) -> String {
+pub(super) fn original_port(ip: &str) -> String {
     format!("meta l4proto {POLICY_PROTOCOLS} ct original {ip} daddr . {ORIGINAL_PORT}")
 }
 
@@ -193,13 +160,15 @@ fn shared_chains(mut egress: Vec<String>, exemptions: Vec<String>) -> Vec<TableC
 
 fn denial_chain(direction: Direction, is_audited: bool) -> TableChain {
     let verdict = if is_audited { "accept" } else { "drop" };
-    let mut rules = Vec::from_iter((direction == Direction::Ingress).then(|| "jump exempt-ingress".to_owned()));
+    let name = DenialSet::chain_name(direction, is_audited);
+    let mut rules = Vec::from_iter((direction == Direction::Ingress).then(|| format!("jump before-{name}")));
     rules.push("jump exempt".to_owned());
+    rules.extend((!is_audited).then(|| format!("jump {}", denied::CHAIN)));
     let sets = DenialSet::all().filter(|set| set.direction == direction && set.is_audited == is_audited);
     rules.extend(sets.map(|set| format!("{} {verdict}", set.update())));
     // A full set ends the rules above before their verdict.
     rules.push(verdict.to_owned());
-    TableChain::regular(&DenialSet::chain_name(direction, is_audited), rules)
+    TableChain::regular(&name, rules)
 }
 
 /// Returns the fixed part of the `bridge` table. It guards the addresses of pods, and judges what crosses a bridge
@@ -237,7 +206,10 @@ pub(super) fn bridge_table(layout: &Layout) -> Table {
         chains.push(TableChain::base("remember-flows", hook, BRIDGE_PRIORITY + 2, remember));
     }
     chains.push(TableChain::regular("check-ingress", look_up_destination("ingress")));
-    chains.push(TableChain::regular("exempt-ingress", Vec::new()));
+    // Traffic within a bridge involves neither another node nor a Service.
+    for name in ["before-audit-ingress", "before-deny-ingress", denied::CHAIN] {
+        chains.push(TableChain::regular(name, Vec::new()));
+    }
     chains.extend(shared_chains(look_up_destination("egress"), exemptions));
     Table { sets, chains }
 }
@@ -264,6 +236,6 @@ fn guard_chain(direction: Direction) -> TableChain {
 }
 
 /// Returns a rule for `ip` and one for `ip6`.
-fn per_family(rule: impl Fn(&str) -> String) -> Vec<String> {
+pub(super) fn per_family(rule: impl Fn(&str) -> String) -> Vec<String> {
     Family::ALL.map(|family| rule(family_name(family))).into()
 }

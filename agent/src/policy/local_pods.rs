@@ -2,7 +2,8 @@
 //!
 //! Unlike its pod, a workload stays in the list while it is stopped, so that it is isolated when it starts again.
 
-use super::describe::{Host, describe};
+use super::bound_ports::{BoundPort, Listeners};
+use super::describe::{Host, declared_sockets, describe, extend_to_all_addresses};
 use super::saved::{DYNAMIC_USERS, LocalPod};
 use crate::workload::desired::{AbsenceReason, WorkloadState};
 use crate::workload::discovered::Discovered;
@@ -10,7 +11,9 @@ use crate::workload::sockets::ENGINES;
 use crate::workload::unit_files::UnitFiles;
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::v1::{PolicyPod, PolicyPort};
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 /// How long the host ports of a container or unit stay closed after it has disappeared.
@@ -41,10 +44,18 @@ impl LocalPods {
     }
 
     /// Takes what the sources declare now. [`Self::set_users`] must follow.
-    pub fn update(&mut self, discovered: &Discovered, unit_files: &UnitFiles, host: &Host, now: Instant) {
+    pub fn update(
+        &mut self,
+        discovered: &Discovered,
+        unit_files: &UnitFiles,
+        host: &Host,
+        read_bound_ports: fn() -> Listeners,
+        now: Instant,
+    ) {
         let previous = std::mem::take(self);
         let mut running = BTreeSet::new();
-        for desired in unit_files.complete(&discovered.desired) {
+        let unpublished = discovered.unpublished_pods(&host.node).into_iter().map(Cow::Owned);
+        for desired in unit_files.complete(&discovered.desired).into_iter().chain(unpublished) {
             let is_stopped = desired.state == WorkloadState::Stopped;
             if is_stopped && ENGINES.contains(&desired.source) {
                 continue;
@@ -56,6 +67,7 @@ impl LocalPods {
             running.extend((!is_stopped).then(|| id.clone()));
             self.pods.insert(id, local);
         }
+        self.extend_ports(discovered, host, read_bound_ports);
 
         let origins: BTreeSet<_> = self.pods.values().map(|it| (it.source.clone(), it.origin.clone())).collect();
         for (id, mut local) in previous.pods {
@@ -83,6 +95,22 @@ impl LocalPods {
             }
         }
         self.hand_over_ports(&running, discovered);
+    }
+
+    /// A workload's address says where Services reach it, and not where its program listens. Only an engine knows that.
+    fn extend_ports(&mut self, discovered: &Discovered, host: &Host, read_bound_ports: fn() -> Listeners) {
+        let mut declared: Vec<BoundPort> = self.iter().flat_map(|local| declared_sockets(&local.pod)).collect();
+        let bindings = discovered.containers.iter().flat_map(|container| &container.published);
+        for binding in bindings.filter(|binding| !binding.ip().is_unspecified()) {
+            declared.push((binding.protocol.to_ascii_uppercase(), SocketAddr::new(binding.ip(), binding.outside)));
+        }
+        let bound = std::cell::LazyCell::new(read_bound_ports);
+        for LocalPod { pod, .. } in self.pods.values_mut() {
+            let is_published = discovered.containers.iter().any(|it| it.run == pod.run && !it.published.is_empty());
+            if !is_published && declared_sockets(pod).next().is_some() {
+                extend_to_all_addresses(pod, host, &declared, &bound);
+            }
+        }
     }
 
     /// Takes from the stopped workloads the ports that something else uses now, and drops those that keep nothing.

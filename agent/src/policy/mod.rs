@@ -8,9 +8,11 @@
 //!
 //! Invariants:
 //! - A connection is judged on the first node that it passes, for both its client and its destination.
+//! - A pod's own node accepts that judgement only with the evidence of `stamps`.
 //! - A host's port is filtered only if that host's own agent has registered it for a pod.
 //! - Without a policy there is no rule.
 
+mod bound_ports;
 mod commands;
 mod compiler;
 mod denials;
@@ -22,6 +24,7 @@ mod local_pods;
 mod observer;
 mod render;
 mod saved;
+mod stamps;
 mod task;
 mod users;
 
@@ -42,7 +45,6 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Channel;
 
 /// Capacity of the queue of queries. Further callers wait.
 const QUERY_CAPACITY: usize = 8;
@@ -65,8 +67,6 @@ pub(crate) struct Context {
     pub shared: Arc<SharedView>,
     pub discovered: watch::Receiver<Option<Arc<Discovered>>>,
     pub network: watch::Receiver<Network>,
-    /// The current connection to a server.
-    pub channel: watch::Receiver<Option<Channel>>,
     pub reporter: Reporter,
     pub inventory: Inventory,
 }

@@ -3,7 +3,8 @@
 //! It must run in the rules' network namespace, on a thread that it may block.
 
 use super::Context;
-use super::compiler::model::parse_all;
+use super::bound_ports;
+use super::compiler::model::{Bridges, parse_all};
 use super::describe::Host;
 use super::enforcer::Enforcer;
 use super::guard::{Attachment, Claims, Guard};
@@ -35,6 +36,7 @@ pub(super) struct Observer {
     user_lookup: DiskWorker,
     user_ids: BTreeMap<String, u32>,
     host: Host,
+    bridges: Bridges,
     refresh_at: Instant,
     /// Whether `pods` has had every workload at some time.
     pub is_complete: bool,
@@ -49,6 +51,7 @@ impl Observer {
             unit_files: UnitFileWatch::open(&settings.node, context.reads_units),
             context,
             settings,
+            bridges: saved.bridges(),
             pods: LocalPods::resume(saved.pods),
             guard: saved.is_guarding.then(|| Guard::resume(attachments(&saved.released).collect())),
             user_lookup: DiskWorker::new("looking up the users of workloads".to_owned(), DISK_WAIT),
@@ -82,14 +85,14 @@ impl Observer {
         let discovered = self.context.discovered.borrow_and_update().clone();
         // Until both are known, the saved pods stay as they are.
         if let (Some(discovered), Some(host)) = (&discovered, host) {
-            self.pods.update(discovered, self.unit_files.current(), &host, now);
+            self.pods.update(discovered, self.unit_files.current(), &host, bound_ports::read, now);
             let users = self.look_up_users();
             self.pods.set_users(&users);
-            let is_gateway = |address: &&IpAddr| host.guest_networks.iter().any(|network| network.contains(*address));
-            enforcer.set_gateways(host.addresses.iter().filter(is_gateway).copied().collect());
             self.host = host;
             self.is_complete |= discovered.has_scanned;
+            self.bridges = self.find_bridges(enforcer);
         }
+        enforcer.set_bridges(self.bridges.clone());
         self.refresh_guard(&ranges, discovered.as_deref(), now);
 
         enforcer.set_local_pods(self.pods.iter().map(|local| local.pod.clone()));
@@ -100,13 +103,43 @@ impl Observer {
         true
     }
 
+    fn find_bridges(&self, enforcer: &Enforcer) -> Bridges {
+        let is_gateway = |address: &&IpAddr| self.host.guest_networks.iter().any(|network| network.contains(*address));
+        let gateways = self.host.addresses.iter().filter(is_gateway).copied().collect();
+
+        // A network in which the cluster knows an address is routed.
+        let model = enforcer.model();
+        let of_pods = self.pods.iter().flat_map(|local| parse_all::<IpAddr>(&local.pod.addresses));
+        let mut known: Vec<IpNet> = of_pods.chain(model.own_node_addresses.clone()).map(IpNet::from).collect();
+        if let Some(node) = model.nodes.get(&self.settings.node) {
+            known.extend(parse_all::<IpNet>(&node.pod_cidrs));
+        }
+        let is_routed = |network: &IpNet| known.iter().any(|other| network.contains(other) || other.contains(network));
+        let network = self.context.network.borrow();
+        let on_bridges = network.addresses.iter().filter(|address| network.is_container_bridge(address.interface));
+        let is_private = |network: &IpNet| self.host.private_networks.iter().any(|private| private.contains(network));
+        let masqueraded = on_bridges.map(|address| address.net.trunc()).filter(|it| is_private(it) && !is_routed(it));
+        Bridges { gateways, masqueraded: masqueraded.collect() }
+    }
+
+    /// Returns the addresses from which the host may connect although its Node does not list them.
+    pub fn temporary_addresses(&self) -> Vec<String> {
+        let network = self.context.network.borrow();
+        let temporary =
+            network.addresses.iter().filter(|it| !it.is_stable && !network.is_container_bridge(it.interface));
+        temporary.map(|address| address.net.addr().to_string()).collect()
+    }
+
     pub fn to_saved(&self) -> Saved {
+        let bridges = &self.bridges;
         Saved {
             settings: self.settings.clone(),
             boot_id: boot_id(),
             pods: self.pods.iter().cloned().collect(),
             released: self.released().map(|(port, address)| (address.to_string(), port)).collect(),
             is_guarding: self.guard.is_some(),
+            gateways: bridges.gateways.iter().map(ToString::to_string).collect(),
+            masqueraded: bridges.masqueraded.iter().map(ToString::to_string).collect(),
         }
     }
 
@@ -119,13 +152,15 @@ impl Observer {
         let has_run = self.context.progress.borrow().applied > 0;
         let facts = self.context.shared.facts().or_else(|| has_run.then(|| self.context.facts.clone()))?;
         let addresses: Vec<IpAddr> = self.context.network.borrow().addresses.iter().map(|it| it.net.addr()).collect();
-        let mut guest_networks = [&facts.host.topology().guests[..], &facts.host.container_networks].concat();
+        let private_networks = facts.host.topology().guests.clone();
+        let mut guest_networks = [&private_networks[..], &facts.host.container_networks].concat();
         if let Some(node) = enforcer.model().nodes.get(&self.settings.node) {
             guest_networks.extend(parse_all::<IpNet>(&node.pod_cidrs));
         }
         let servers = facts.servers.iter().filter(|it| it.ip().is_loopback() || addresses.contains(&it.ip()));
         let server_ports = servers.map(|server| server.port().into()).collect();
-        Some(Host { node: facts.node_name, addresses, guest_networks, published: facts.host.published, server_ports })
+        let published = facts.host.published;
+        Some(Host { node: facts.node_name, addresses, guest_networks, private_networks, published, server_ports })
     }
 
     fn look_up_users(&mut self) -> Users {

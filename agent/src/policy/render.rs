@@ -34,10 +34,11 @@ const DESTINATIONS: &[KeyType] = &[KeyType::Addresses, KeyType::Ports, KeyType::
 const CLIENTS: &[KeyType] = &[KeyType::Users, KeyType::Addresses];
 
 /// The sets of each role. One is named like `ingress-ip6-ports`.
-const SETS: [(Role, &[KeyType]); 12] = [
+const SETS: [(Role, &[KeyType]); 13] = [
     (Role::Ingress, DESTINATIONS),
     (Role::Judged, &[KeyType::Addresses, KeyType::Ports]),
     (Role::Peer, &[KeyType::Addresses, KeyType::Networks]),
+    (Role::Unstamped, &[KeyType::Addresses, KeyType::Networks]),
     (Role::Restricted, CLIENTS),
     (Role::Audited, CLIENTS),
     (Role::Egress, DESTINATIONS),
@@ -80,7 +81,7 @@ fn declare(role: Role, key_type: KeyType, family: Family, elements: Vec<String>)
         KeyType::Attachments => format!("iface_index . {address}"),
     };
     match role {
-        Role::Ingress | Role::Egress | Role::Blocks => Set::verdict_map(&name, &key, elements),
+        Role::Ingress | Role::Judged | Role::Egress | Role::Blocks => Set::verdict_map(&name, &key, elements),
         _ => Set::new(&name, &format!("type {key};"), elements),
     }
 }
@@ -158,9 +159,13 @@ fn chain(id: ChainId, rules: &[Rule]) -> TableChain {
 
 fn rule(rule: &Rule) -> Vec<String> {
     let text = match rule {
-        Rule::AcceptUsers(users) => return accept("meta skuid", users),
-        Rule::AcceptSources(ranges) => return accept_addresses("saddr", ranges),
-        Rule::AcceptDestinations(ranges) => return accept_addresses("daddr", ranges),
+        Rule::AcceptUsers(users) => return for_values("meta skuid", users, "accept"),
+        Rule::AcceptSources(ranges) => return for_addresses("saddr", ranges, "accept"),
+        Rule::AcceptDestinations(ranges) => return for_addresses("daddr", ranges, "accept"),
+        Rule::JumpForSources(ranges, chain) => {
+            return for_addresses("saddr", ranges, &format!("jump {}", chain_name(*chain)));
+        }
+        Rule::Stamp => "jump stamp".to_owned(),
         Rule::Accept => "accept".to_owned(),
         Rule::Jump(None, chain) => format!("jump {}", chain_name(*chain)),
         Rule::Jump(Some(Ports { protocol, first, last }), chain) => {
@@ -174,15 +179,15 @@ fn rule(rule: &Rule) -> Vec<String> {
     vec![text]
 }
 
-fn accept_addresses(field: &str, ranges: &[AddressRange]) -> Vec<String> {
+fn for_addresses(field: &str, ranges: &[AddressRange], verdict: &str) -> Vec<String> {
     let Some(range) = ranges.first() else { return Vec::new() };
-    accept(&format!("{} {field}", family_name(Family::from_ip(range.first))), ranges)
+    for_values(&format!("{} {field}", family_name(Family::from_ip(range.first))), ranges, verdict)
 }
 
-fn accept(field: &str, values: &[impl Display]) -> Vec<String> {
+fn for_values(field: &str, values: &[impl Display], verdict: &str) -> Vec<String> {
     if values.len() <= MAX_SEPARATE_VALUES {
-        return values.iter().map(|value| format!("{field} {value} accept")).collect();
+        return values.iter().map(|value| format!("{field} {value} {verdict}")).collect();
     }
     let values: Vec<String> = values.iter().map(ToString::to_string).collect();
-    vec![format!("{field} {{ {} }} accept", values.join(", "))]
+    vec![format!("{field} {{ {} }} {verdict}", values.join(", "))]
 }

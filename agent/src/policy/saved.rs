@@ -1,5 +1,6 @@
 //! What the agent saves besides the view, so that the rules can be installed before it has found its workloads again.
 
+use super::compiler::model::{Bridges, parse_all};
 use super::guard::Attachment;
 use crate::view::records::{push_record, read_optional, take_record};
 use crate::workload::boot_id;
@@ -13,7 +14,7 @@ use std::path::Path;
 
 /// It exists while the mode is on. fairlead-policy.service tests for it.
 pub(super) const FILE: &str = "policy";
-/// While this file exists, the node has no policy rules.
+/// While this file exists, the node's policy rules drop nothing.
 pub(super) const LIFTED_FILE: &str = "policy-lifted";
 /// systemd lends these IDs to units with `DynamicUser=` only while they run.
 pub(super) const DYNAMIC_USERS: RangeInclusive<u32> = 61_184..=65_519;
@@ -32,6 +33,11 @@ pub(super) struct Saved {
     /// Whether the guard was on. Otherwise every port that exists is released.
     #[prost(bool, tag = "5")]
     pub is_guarding: bool,
+    /// The fields of [`Bridges`].
+    #[prost(string, repeated, tag = "6")]
+    pub gateways: Vec<String>,
+    #[prost(string, repeated, tag = "7")]
+    pub masqueraded: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Message)]
@@ -86,6 +92,10 @@ pub(super) fn attachments(ports: &BTreeMap<String, u32>) -> impl Iterator<Item =
 }
 
 impl Saved {
+    pub fn bridges(&self) -> Bridges {
+        Bridges { gateways: parse_all(&self.gateways).collect(), masqueraded: parse_all(&self.masqueraded).collect() }
+    }
+
     /// Returns all that were released.
     pub fn attachments(&self) -> impl Iterator<Item = Attachment> {
         self.pods.iter().flat_map(|local| attachments(&local.bridge_ports)).chain(attachments(&self.released))

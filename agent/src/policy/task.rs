@@ -1,6 +1,5 @@
 //! The loop that keeps the policy rules current, reports the local pods, and answers queries for denials.
 
-use super::compiler::Announced;
 use super::denials::DenialSet;
 use super::enforcer::{Enforcer, denial_counter};
 use super::observer::Observer;
@@ -9,11 +8,10 @@ use super::{Context, Programmed, Query};
 use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::kernel::catalog::POLICY_TABLE;
 use crate::kernel::keeper::remove_tables;
+use crate::kernel::linux::may_rewrite_headers;
 use crate::last_error::LastError;
-use fairlead_proto::v1::cluster_client::ClusterClient;
-use fairlead_proto::v1::{DenialReport, PolicyPod, PolicyReport, WaitProgrammedRequest};
+use fairlead_proto::v1::{DenialReport, PolicyPod, PolicyReport};
 use fairlead_proto::view::PolicyView;
-use futures::future::{FutureExt as _, LocalBoxFuture, OptionFuture};
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, sleep_until};
@@ -27,8 +25,6 @@ const READ_INTERVAL: Duration = Duration::from_secs(5);
 /// The user of a packaged server.
 const SERVER_USER: &str = "fairlead";
 const RETRY_DELAY: Duration = Duration::from_secs(2);
-/// A node that is slower than this to learn of a new pod no longer keeps the others from reaching it.
-const ANNOUNCEMENT_TIMEOUT_MS: u64 = 2_000;
 
 pub(super) struct Task {
     context: Context,
@@ -44,13 +40,9 @@ pub(super) struct Task {
 struct Active {
     enforcer: Enforcer,
     observer: Observer,
-    /// Ends when the other nodes know [`Self::announcing`].
-    announcement: Option<LocalBoxFuture<'static, ()>>,
-    announcing: Announced,
     saved: Option<Saved>,
-    is_lifted: bool,
-    /// The fields `active` and `problem` of the last report.
-    reported: Option<(bool, String)>,
+    /// The last report, without its pods and addresses.
+    reported: Option<PolicyReport>,
     check_at: Instant,
     read_at: Instant,
 }
@@ -93,6 +85,7 @@ impl Task {
     }
 
     fn turn_off(&mut self) {
+        self.context.inventory.release_tables(|table| table.name == POLICY_TABLE);
         let removed = remove_tables(POLICY_TABLE);
         if let Some(error) = self.last_error.update(&removed) {
             tracing::error!(error, "cannot remove the rules of NetworkPolicies; retrying");
@@ -114,19 +107,12 @@ impl Task {
         let mut active = self.turn_on(first_view);
         loop {
             let Some(view) = self.views.borrow_and_update().clone().filter(|view| !view.is_empty()) else { return };
-            if active.enforcer.set_view(&view) {
-                self.announce(&mut active);
-            }
+            active.enforcer.set_view(&view);
             self.pass(&mut active, &view);
             tokio::select! {
                 _ = self.views.changed() => {}
                 () = active.observer.changed() => {}
                 () = sleep_until(active.check_at.into()) => {}
-                Some(()) = OptionFuture::from(active.announcement.as_mut()) => {
-                    active.announcement = None;
-                    active.enforcer.set_announced(std::mem::take(&mut active.announcing));
-                    self.announce(&mut active);
-                }
                 Some((query, reply)) = self.queries.recv() => {
                     active.enforcer.read_denials();
                     drop(reply.send(active.enforcer.history.report(&query, Instant::now())));
@@ -151,42 +137,14 @@ impl Task {
         let mut enforcer = Enforcer::new(settings.clone(), &inventory);
         enforcer.set_view(view);
         enforcer.set_released(saved.iter().flat_map(Saved::attachments));
-        // What the first view has of this node is from an earlier run, so the others have long known it.
-        enforcer.set_announced(enforcer.reported_destinations());
         Active {
             enforcer,
             observer: Observer::new(self.context.clone(), settings, saved.clone()),
-            announcement: None,
-            announcing: Announced::new(),
             saved,
-            is_lifted: false,
             reported: None,
             check_at: Instant::now(),
             read_at: Instant::now(),
         }
-    }
-
-    /// Withdraws the destinations that have left the view, and starts to wait until all nodes know the new ones. A
-    /// node that does not know a pod would let every client through to it.
-    fn announce(&self, active: &mut Active) {
-        let reported = active.enforcer.reported_destinations();
-        active.announcing.retain(|destination| reported.contains(destination));
-        active.enforcer.set_announced(active.enforcer.announced() & &reported);
-        if active.announcement.is_some() || reported == *active.enforcer.announced() {
-            return;
-        }
-        let revision = self.context.shared.with_view(|view| view.revision);
-        let request = WaitProgrammedRequest { revision, timeout_ms: ANNOUNCEMENT_TIMEOUT_MS };
-        let channel = self.context.channel.borrow().clone();
-        let programmed = async move { ClusterClient::new(channel?).wait_programmed(request).await.ok() };
-        let wait = async move {
-            tokio::select! {
-                Some(_) = programmed => {}
-                () = sleep(Duration::from_millis(ANNOUNCEMENT_TIMEOUT_MS)) => {}
-            }
-        };
-        active.announcing = reported;
-        active.announcement = Some(wait.boxed_local());
     }
 
     fn pass(&mut self, active: &mut Active, view: &PolicyView) {
@@ -194,7 +152,11 @@ impl Task {
             self.check(active);
         }
         let has_refreshed = active.observer.refresh(&mut active.enforcer);
-        let synced = active.enforcer.sync(active.is_lifted);
+        if has_refreshed && active.reported.is_some() {
+            // Other nodes stamp the connections to a new pod only once they know it, and it soon is an endpoint.
+            self.report(active, true);
+        }
+        let synced = active.enforcer.sync();
         if let Some(error) = self.last_error.update(&synced) {
             tracing::error!(error, "cannot install the rules of NetworkPolicies; retrying");
         }
@@ -202,7 +164,7 @@ impl Task {
             active.check_at = Instant::now() + RETRY_DELAY;
         }
         self.publish(view.digest());
-        self.report(active, has_refreshed);
+        self.report(active, false);
         if has_refreshed && active.observer.is_complete && synced.is_ok() {
             self.save(active);
         }
@@ -215,7 +177,9 @@ impl Task {
             Instant::now() + (started.elapsed() * PAUSE_PER_CHECK_TIME).clamp(CHECK_INTERVAL, READ_INTERVAL);
         // This comes second, because `lift` writes its file before it removes the tables.
         let marker = self.context.state_dir.join(saved::LIFTED_FILE);
-        active.is_lifted = self.disk.run(move || marker.exists()).unwrap_or(active.is_lifted);
+        if let Some(is_lifted) = self.disk.run(move || marker.exists()) {
+            active.enforcer.set_lifted(is_lifted);
+        }
         if started >= active.read_at {
             active.enforcer.read_denials();
             active.read_at = started + READ_INTERVAL;
@@ -225,18 +189,24 @@ impl Task {
     fn report(&self, active: &mut Active, may_have_other_pods: bool) {
         let problem = match self.last_error.get() {
             Some(error) => format!("its rules cannot be installed: {error}"),
-            None if active.is_lifted => "its rules were lifted; run `fairlead policy restore` there".to_owned(),
+            None if active.enforcer.is_lifted() => {
+                "its rules were lifted; run `fairlead policy restore` there".to_owned()
+            }
             None => String::new(),
         };
-        // Other nodes keep admitting a lifted node's clients, or lifting would break more than it repairs.
         let is_active = active.observer.is_complete && (self.last_error.get().is_none() || active.enforcer.has_rules());
-        let status = Some((is_active, problem.clone()));
-        if std::mem::replace(&mut active.reported, status.clone()) == status && !may_have_other_pods {
+        let status = PolicyReport { active: is_active, stamps: may_rewrite_headers(), problem, ..Default::default() };
+        if active.reported.replace(status.clone()).as_ref() == Some(&status) && !may_have_other_pods {
             return;
         }
-        metrics::gauge!("fairlead_policy_rules_failing").set(u8::from(!problem.is_empty()));
+        metrics::gauge!("fairlead_policy_rules_failing").set(u8::from(!status.problem.is_empty()));
         let workloads = active.observer.pods.iter().map(|it| PolicyPod { run: String::new(), ..it.pod.clone() });
-        self.context.reporter.set_policy(PolicyReport { active: is_active, workloads: workloads.collect(), problem });
+        let temporary_addresses = active.observer.temporary_addresses();
+        self.context.reporter.set_policy(PolicyReport {
+            workloads: workloads.collect(),
+            temporary_addresses,
+            ..status
+        });
     }
 
     fn save(&self, active: &mut Active) {

@@ -32,7 +32,6 @@ pub(super) async fn start(
         state_dir: config.state_dir.clone(),
         shared: dataplane.shared.clone(),
         discovered: discovery.discovered.clone(),
-        channel: discovery.channel.clone(),
         reporter: host.reporter(),
         inventory: inventory.clone(),
     };

@@ -13,6 +13,7 @@ use crate::health::HealthChecks;
 use crate::host::{self, DnsAddress, Host};
 use crate::kernel::Kernel;
 use crate::kernel::keeper::Inventory;
+use crate::kernel::keeper::keep_strays_out;
 use crate::kernel::prefix_history::PrefixHistory;
 use crate::plan::{ChainNames, NodeFacts, Plane};
 use crate::probe::ProbeController;
@@ -181,13 +182,21 @@ impl Startup {
         if let Some(opened) = config.opened.clone() {
             tokio::spawn(report_start(opened, has_saved_rules.then(|| progress.clone())));
         }
+        if mode != "dry-run" {
+            tasks.spawn_infallible("stray tables", keep_strays_out(namespace.clone(), inventory, cancel.clone()));
+        }
         let switch = modes::clean_previous_modes(mode, namespace, names, prefix_history, progress, cancel.clone());
         tasks.spawn_infallible("switch", switch);
 
-        let result = tasks.wait().await;
-        tasks.drain(SHUTDOWN_TIMEOUT).await;
-        Ok(result?)
+        run_until_exit(tasks).await
     }
+}
+
+/// Waits for the cancellation or for the first task to exit, and then gives the others time to finish.
+async fn run_until_exit(mut tasks: Tasks) -> Result<(), AgentError> {
+    let result = tasks.wait().await;
+    tasks.drain(SHUTDOWN_TIMEOUT).await;
+    Ok(result?)
 }
 
 /// Tells the caller that the agent has started, after the first attempt to program the saved rules, if there are any.

@@ -68,7 +68,8 @@ impl History {
         if query.service.is_empty() {
             return report;
         }
-        let by_endpoint = entries.clone().map(|(entry, figures)| ((entry.port, entry.endpoint), figures));
+        let admitted = entries.clone().filter(|(entry, _)| entry.counts.denied == 0);
+        let by_endpoint = admitted.map(|(entry, figures)| ((entry.port, entry.endpoint), figures));
         for ((port, endpoint), figures) in rank(by_endpoint, &mut report.truncated) {
             let (port, protocol) = describe_port(port);
             let address = endpoint.map(|endpoint| endpoint.to_string()).unwrap_or_default();
@@ -84,13 +85,14 @@ impl History {
 }
 
 #[allow(clippy::cast_precision_loss, reason = "a minute has far fewer than 2^52 connections")]
-fn figures(Counts { connections, refused, unanswered }: Counts, duration: Duration) -> TrafficFigures {
+fn figures(Counts { connections, refused, unanswered, denied }: Counts, duration: Duration) -> TrafficFigures {
     // An agent that has only just started must not report a huge rate.
     let seconds = duration.as_secs_f64().max(1.0);
     TrafficFigures {
         connections,
         refused,
         unanswered,
+        denied,
         connections_per_second: connections as f64 / seconds,
         failures_per_second: (refused + unanswered) as f64 / seconds,
     }

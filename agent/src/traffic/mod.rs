@@ -12,6 +12,7 @@
 //! - No metric names a client, because the metrics port has no authentication.
 
 mod callers;
+pub(crate) mod denied;
 mod history;
 mod prometheus;
 mod rules;

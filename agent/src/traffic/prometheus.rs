@@ -17,6 +17,7 @@ pub(super) fn render(services: &Services) -> String {
 fn render_ports(services: &Services) -> String {
     let mut connections = Samples::new("fairlead_service_connections_total");
     let mut failures = Samples::new("fairlead_service_connection_failures_total");
+    let mut denied = Samples::new("fairlead_service_connections_denied_total");
     let shows_idle_ports = services.port_totals().nth(MAX_IDLE_PORTS).is_none();
     for (name, port, total) in services.port_totals() {
         if total == Counts::default() && !shows_idle_ports {
@@ -28,8 +29,9 @@ fn render_ports(services: &Services) -> String {
         connections.add(&[namespace, service, port], total.connections);
         failures.add(&[namespace, service, port, ("reason", "refused")], total.refused);
         failures.add(&[namespace, service, port, ("reason", "unanswered")], total.unanswered);
+        denied.add(&[namespace, service, port], total.denied);
     }
-    connections.render(METRICS) + &failures.render(METRICS)
+    connections.render(METRICS) + &failures.render(METRICS) + &denied.render(METRICS)
 }
 
 fn render_endpoints(services: &Services) -> String {

@@ -28,7 +28,7 @@ use std::net::SocketAddr;
 pub(crate) const COUNTED_MARK: u32 = 0x0400_0000;
 
 /// The most keys in a set of attempts. Reading a full set takes about 30 ms.
-const MAX_KEYS: usize = 16_384;
+pub(super) const MAX_KEYS: usize = 16_384;
 /// A probe is still recognized after this many routers.
 const MAX_PROBE_HOPS: u8 = 16;
 /// A priority of NAT chains that is after every translation, and before the nftables data plane rejects a connection.
@@ -60,7 +60,7 @@ const TCP_REFUSALS: CounterSet = CounterSet::new("tcp-refusals", Stage::Refusal,
 const UDP_ATTEMPTS: CounterSet = CounterSet::new("udp-attempts", Stage::Attempt, Protocol::Udp);
 const UDP_REFUSALS: CounterSet = CounterSet::new("udp-refusals", Stage::Refusal, Protocol::Udp);
 const SCTP_ATTEMPTS: CounterSet = CounterSet::new("sctp-attempts", Stage::Attempt, Protocol::Sctp);
-const UNSERVED: CounterSet = CounterSet { name: "unserved", stage: Stage::Attempt, protocol: None };
+pub(super) const UNSERVED: CounterSet = CounterSet { name: "unserved", stage: Stage::Attempt, protocol: None };
 
 /// The sets of first packets.
 pub(super) const ATTEMPT_SETS: [CounterSet; 4] = [TCP_ATTEMPTS, UDP_ATTEMPTS, SCTP_ATTEMPTS, UNSERVED];

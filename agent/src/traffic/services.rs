@@ -104,7 +104,7 @@ impl Services {
     fn record_flow(&mut self, flow: Flow, counts: Counts, facts: &NodeFacts) -> Option<Attributed> {
         let (name, port) = self.find(&flow)?;
         let service = self.by_name.get_mut(&name)?;
-        if flow.endpoint.is_none() && !service.was_refused_at(flow.frontend.ip(), facts) {
+        if flow.endpoint.is_none() && counts.denied == 0 && !service.was_refused_at(flow.frontend.ip(), facts) {
             return None;
         }
         let (_, total) = service.ports.iter_mut().find(|(id, _)| *id == port)?;

@@ -53,6 +53,8 @@ pub(super) struct Counts {
     pub connections: u64,
     pub refused: u64,
     pub unanswered: u64,
+    /// These are not among the `connections`.
+    pub denied: u64,
 }
 
 impl AddAssign for Counts {
@@ -60,6 +62,7 @@ impl AddAssign for Counts {
         self.connections += other.connections;
         self.refused += other.refused;
         self.unanswered += other.unanswered;
+        self.denied += other.denied;
     }
 }
 

@@ -1,6 +1,7 @@
 //! The loop that reads the kernel's counters: periodically, and for each request.
 
 use super::callers::Callers;
+use super::denied::DeniedConnections;
 use super::history::History;
 use super::prometheus;
 use super::rules::{ATTEMPT_SETS, CounterSet, REPLY_SETS, Scope};
@@ -62,6 +63,7 @@ struct Reader {
     socket: Option<NftSocket>,
     /// The handle and the tally of each family's table.
     tallies: BTreeMap<Family, (u64, Tally)>,
+    denied: DeniedConnections,
     services: Services,
     callers: Callers,
     history: History,
@@ -109,6 +111,7 @@ impl Reader {
             tables,
             socket: None,
             tallies: BTreeMap::new(),
+            denied: DeniedConnections::default(),
             services: Services::default(),
             callers: Callers::default(),
             history: History::new(now),
@@ -201,6 +204,9 @@ impl Reader {
                 // A table that is lost after its family's last Service is not installed again.
                 Err(_) => drop(self.tallies.remove(&family)),
             }
+        }
+        if self.context.shared.with_view(|view| !view.policy.is_empty()) {
+            flows.extend(self.denied.read(&self.callers.inside(), started));
         }
         self.history.push(self.services.record(flows, &facts), started);
         self.next_event = self.tallies.values().filter_map(|(_, tally)| tally.next_event()).min();

@@ -3,7 +3,8 @@
 use crate::workload::bindings::{self, Location};
 use crate::workload::desired::{Workload, WorkloadState};
 use crate::workload::local;
-use crate::workload::spec::{ShortForm, WorkloadSpec};
+use crate::workload::spec::{Placement, ShortForm, WorkloadSpec, build_pod};
+use fairlead_proto::model::workload::Source;
 use fairlead_proto::v1::PodIp;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -78,11 +79,7 @@ pub fn is_workload(labels: &BTreeMap<String, String>) -> bool {
     labels.keys().any(|label| label.starts_with(LABEL_PREFIX))
 }
 
-/// Builds the workload that a container's labels declare.
-///
-/// # Errors
-/// Returns a one-line message if the labels are invalid or the ports are not published suitably.
-pub fn to_workload(container: &Container, origin: String) -> Result<Workload, String> {
+fn parse_labels(container: &Container) -> Result<ShortForm, String> {
     let mut short = ShortForm::with_name(String::new());
     for (label, value) in &container.labels {
         let Some(key) = label.strip_prefix(LABEL_PREFIX) else {
@@ -97,6 +94,37 @@ pub fn to_workload(container: &Container, origin: String) -> Result<Workload, St
     if short.name.is_empty() {
         return Err(format!("label {NAME_LABEL} is missing"));
     }
+    Ok(short)
+}
+
+/// Builds the workload of a container whose labels are valid, but which has no address or published port for a pod.
+/// Returns `None` for any other container.
+pub(super) fn to_unpublished_workload(container: &Container, origin: String) -> Option<Workload> {
+    let short = parse_labels(container).ok()?;
+    let has_address = container.host_network || short.address.is_some() || container.labels.contains_key(POD_ADDRESSES);
+    if has_address || bindings::choose_location(&container.published, &short.ports).is_ok() {
+        return None;
+    }
+    let mut form = short.into_spec().ok()?;
+    form.pod.spec.get_or_insert_default().host_network = false;
+    // Whether the labels are valid does not depend on the node or the engine.
+    build_pod(&form, Placement { node: "node", source: Source::Docker, origin: &origin, run: "" }).ok()?;
+    Some(Workload { origin, form, state: state(container), run: run_id(container) })
+}
+
+/// Returns whether a container is valid and offers other hosts no port, like a worker. It then needs no Pod object.
+pub(super) fn offers_no_port(container: &Container) -> bool {
+    container.published.iter().all(|binding| binding.ip().is_loopback() || binding.outside == 0)
+        && parse_labels(container).is_ok_and(|short| short.ports.is_empty())
+        && to_unpublished_workload(container, container.name.clone()).is_some()
+}
+
+/// Builds the workload that a container's labels declare.
+///
+/// # Errors
+/// Returns a one-line message if the labels are invalid or the ports are not published suitably.
+pub fn to_workload(container: &Container, origin: String) -> Result<Workload, String> {
+    let mut short = parse_labels(container)?;
     let mut family = None;
     let addresses = container.labels.get(POD_ADDRESSES).filter(|_| short.address.is_none());
     let addresses: Vec<&str> = addresses.iter().flat_map(|list| list.split(',')).collect();

@@ -1,7 +1,6 @@
 //! The workload file that `fairlead expose` writes, and how the agent recognizes one that nobody has edited. Does no I/O.
 //!
-//! The probe of such a file is half-open. The file does not say so, because agents before 0.4.0 reject unknown fields and
-//! must be able to read it after a rollback. Files that they left get the half-open probe in the same way.
+//! The probe of such a file is half-open, although the files of versions up to 0.4.0 do not say so.
 //!
 //! Invariant: for a Service's first port, [`document`] returns what version 0.3.0 wrote. If that changed, existing files
 //! would count as edited.
@@ -45,7 +44,7 @@ pub fn document(
 }
 
 /// Makes the probe half-open if `documents`, which were parsed from `text`, are what `fairlead expose` writes.
-pub(super) fn apply_default_probe(text: &str, documents: &mut [Value]) {
+pub fn apply_default_probe(text: &str, documents: &mut [Value]) {
     let [workload] = documents else { return };
     let is_unedited = text.starts_with(HEADER) && regenerate(workload).as_ref() == Some(&*workload);
     if is_unedited && let Some(socket) = workload.pointer_mut("/readinessProbe/tcpSocket") {

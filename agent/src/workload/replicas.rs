@@ -92,13 +92,13 @@ pub fn assign_pod_names(
     assigned
 }
 
-fn pod_name(workload: &Workload, node: &str) -> NamespacedName {
+pub(super) fn pod_name(workload: &Workload, node: &str) -> NamespacedName {
     let metadata = workload.form.pod.metadata.clone().unwrap_or_default();
     let namespace = if metadata.namespace.is_empty() { DEFAULT_NAMESPACE } else { &metadata.namespace };
     NamespacedName::new(namespace, format!("{}-{node}", metadata.name))
 }
 
-fn with_hash(workload: &Workload) -> Workload {
+pub(super) fn with_hash(workload: &Workload) -> Workload {
     let mut replica = workload.clone();
     let name = &mut replica.form.pod.metadata.get_or_insert_default().name;
     name.push('-');

@@ -16,6 +16,7 @@ impl TrafficFigures {
         self.connections = self.connections.saturating_add(other.connections);
         self.refused = self.refused.saturating_add(other.refused);
         self.unanswered = self.unanswered.saturating_add(other.unanswered);
+        self.denied = self.denied.saturating_add(other.denied);
         self.connections_per_second += other.connections_per_second;
         self.failures_per_second += other.failures_per_second;
     }

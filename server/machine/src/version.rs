@@ -83,6 +83,7 @@ pub fn required_version(command: &command::Kind) -> u32 {
     }
     match command {
         command if uses_fallbacks(command) => FALLBACKS_VERSION,
+        command::Kind::ReportHost(host) if host.report.as_ref().is_some_and(has_stamp_fields) => FALLBACKS_VERSION,
         command::Kind::Put(put) if put.object.as_deref().is_some_and(uses_priorities) => PRIORITIES_VERSION,
         command::Kind::ReportHost(host) if host.report.as_ref().is_some_and(|report| report.policy.is_some()) => {
             POLICY_VERSION
@@ -191,7 +192,16 @@ pub fn withhold_newer_fields(report: &mut HostReport, version: u32) -> bool {
         support.fallbacks = false;
         support.address_hook = None;
     }
-    is_withheld || had_pod_network || had_policy || had_fallbacks
+    let had_stamps = version < FALLBACKS_VERSION && has_stamp_fields(report);
+    if let Some(policy) = report.policy.as_mut().filter(|_| had_stamps) {
+        policy.stamps = false;
+        policy.temporary_addresses.clear();
+    }
+    is_withheld || had_pod_network || had_policy || had_fallbacks || had_stamps
+}
+
+fn has_stamp_fields(report: &HostReport) -> bool {
+    report.policy.as_ref().is_some_and(|policy| policy.stamps || !policy.temporary_addresses.is_empty())
 }
 
 fn has_fallback_fields(report: &HostReport) -> bool {

@@ -33,6 +33,10 @@ const RATE_LIMIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Interval at which a stored report is compared with the state again.
 const RECHECK_INTERVAL: Duration = Duration::from_secs(10);
+/// The first such interval while another node still has one of its addresses, as during a failover by keepalived. It grows
+/// with the time that this has lasted.
+const MIN_RECHECK_INTERVAL: Duration = Duration::from_millis(50);
+const RECHECK_GROWTH_DIVISOR: u32 = 10;
 /// A stored report is removed if a new stream sends none for this long: the agent was downgraded or runs in dry-run mode.
 const FIRST_REPORT_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -85,6 +89,7 @@ impl ReportProposer {
         let mut general_limit = RateLimit::new(Instant::now(), MAX_BURST_REPORTS, REFILL_INTERVAL);
         let mut failover_limit = RateLimit::new(Instant::now(), MAX_BURST_REPORTS, FAILOVER_REFILL_INTERVAL);
         let mut policy_limit = RateLimit::new(Instant::now(), MAX_BURST_REPORTS, POLICY_REFILL_INTERVAL);
+        let mut reported_at = Instant::now();
         while latest.has_changed().is_ok() {
             let mut report = latest.borrow_and_update().clone().unwrap_or_default();
             let (version, is_withheld, stored, previous) = {
@@ -95,7 +100,13 @@ impl ReportProposer {
                 (version, is_withheld, stored, state.node(&self.node).map(host::stored_report).unwrap_or_default())
             };
             if stored {
-                let _ = timeout(if is_withheld { RETRY_DELAY } else { RECHECK_INTERVAL }, latest.changed()).await;
+                let mut pause = if is_withheld { RETRY_DELAY } else { RECHECK_INTERVAL };
+                if previous.addresses != report.addresses {
+                    pause = (reported_at.elapsed() / RECHECK_GROWTH_DIVISOR).clamp(MIN_RECHECK_INTERVAL, pause);
+                }
+                if timeout(pause, latest.changed()).await.is_ok() {
+                    reported_at = Instant::now();
+                }
                 continue;
             }
             if version < HOST_NETWORKS_VERSION {

@@ -110,6 +110,8 @@ fn node_entries(name: String, node: &Node) -> Vec<Entry> {
         pod_cidrs: node.spec.as_ref().map(|spec| spec.pod_cidrs.clone()).unwrap_or_default(),
         in_pod_network: pod_network::of_node(node).is_some_and(|network| !network.cidrs.is_empty()),
         active: report.active,
+        stamps: report.stamps,
+        temporary_addresses: report.temporary_addresses,
     }));
     entries
 }

@@ -220,7 +220,7 @@ mod tests {
     fn only_restricted_frontends_of_iptables_mode_are_untracked() {
         for (is_iptables, is_restricted) in [(false, true), (true, false), (true, true)] {
             let frontends = [Frontend { is_restricted, ..frontend("192.0.2.200:80") }].into();
-            let script = plan(&[lan_bridge()], &BTreeSet::new(), &frontends, is_iptables).unwrap().script(TABLE, None);
+            let script = plan(&[lan_bridge()], &BTreeSet::new(), &frontends, is_iptables).unwrap().script(TABLE);
             assert_eq!(script.contains("{ 192.0.2.200 . tcp . 80 }"), is_iptables && is_restricted, "{script}");
         }
     }
@@ -229,16 +229,16 @@ mod tests {
     fn bridge_of_guests_needs_a_table_only_for_external_addresses() {
         let guests = || Bridge { rerouted: Vec::new(), ..lan_bridge() };
         assert_eq!(table(guests(), &[]), None);
-        let script = table(guests(), &["192.0.2.200:80"]).unwrap().script(TABLE, None);
+        let script = table(guests(), &["192.0.2.200:80"]).unwrap().script(TABLE);
         assert!(script.contains("conceal") && !script.contains("ingress"), "{script}");
     }
 
     #[test]
     fn new_frontend_touches_only_its_elements() {
         let before = table(lan_bridge(), &["192.0.2.200:80"]).unwrap();
-        assert_eq!(before.script(TABLE, Some(&before)), "");
+        assert_eq!(before.script_after(TABLE, Some(&before)), "");
         assert_eq!(
-            table(lan_bridge(), &["192.0.2.200:80", "192.0.2.201:80"]).unwrap().script(TABLE, Some(&before)),
+            table(lan_bridge(), &["192.0.2.200:80", "192.0.2.201:80"]).unwrap().script_after(TABLE, Some(&before)),
             "add element inet fairlead-bridges addresses-ip { 192.0.2.201 }\n"
         );
     }
@@ -246,6 +246,6 @@ mod tests {
     #[test]
     fn new_mac_address_replaces_the_table() {
         let changed = table(Bridge { mac: [2; 6], ..lan_bridge() }, &[]).unwrap();
-        assert!(changed.script(TABLE, table(lan_bridge(), &[]).as_ref()).contains("delete table"));
+        assert!(changed.script_after(TABLE, table(lan_bridge(), &[]).as_ref()).contains("delete table"));
     }
 }

@@ -1,9 +1,10 @@
 //! Records what the keepers have installed, so that it can be compared with the kernel on request.
 
+use super::table::TableId;
 use crate::kernel::KernelError;
 use fairlead_proto::lock::MutexExt as _;
 use std::fmt;
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, Weak};
 
 /// Rules that a keeper has put into the kernel.
 pub(super) trait Installed: Send + Sync {
@@ -17,6 +18,8 @@ type Slot = Mutex<Option<Arc<dyn Installed>>>;
 #[derive(Clone, Default)]
 pub(crate) struct Inventory {
     slots: Arc<Mutex<Vec<Weak<Slot>>>>,
+    /// The tables that keepers have begun to write. Like its rules, an entry outlasts its keeper.
+    wanted_tables: Arc<Mutex<Vec<TableId>>>,
 }
 
 /// One keeper's place in the [`Inventory`]. The keeper must clear it before it changes the kernel, so that its own
@@ -34,6 +37,22 @@ impl Entry {
 }
 
 impl Inventory {
+    pub(super) fn wanted_tables(&self) -> MutexGuard<'_, Vec<TableId>> {
+        self.wanted_tables.locked()
+    }
+
+    pub(super) fn want_table(&self, id: TableId) {
+        let mut wanted = self.wanted_tables();
+        if !wanted.contains(&id) {
+            wanted.push(id);
+        }
+    }
+
+    /// Records that the selected tables must no longer exist.
+    pub fn release_tables(&self, is_selected: impl Fn(&TableId) -> bool) {
+        self.wanted_tables().retain(|id| !is_selected(id));
+    }
+
     pub(super) fn new_entry(&self) -> Entry {
         let slot = Arc::default();
         let mut slots = self.slots.locked();

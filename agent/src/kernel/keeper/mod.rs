@@ -11,11 +11,13 @@
 //!
 //! Invariant: dropping a keeper leaves its rules in the kernel.
 
+mod baseline;
 mod chain;
 mod chain_keeper;
 mod inventory;
 mod iptables;
 mod maintain;
+mod strays;
 mod table;
 mod table_keeper;
 mod table_reader;
@@ -27,11 +29,13 @@ pub(crate) use chain_keeper::{ChainKeeper, remove_chains, remove_chains_except};
 pub(crate) use inventory::Inventory;
 pub(crate) use iptables::{IptablesTable, default_iptables, has_legacy_tables, iptables_tables};
 pub(crate) use maintain::{Schedule, Status, maintain};
+pub(crate) use strays::keep_strays_out;
 pub(crate) use table::{
     Set, Table, TableChain, TableChange, TableFamily, TableId, match_bits, match_family, match_service_flow,
     needs_no_escaping,
 };
 pub(crate) use table_keeper::{TableKeeper, remove_tables, table_exists};
+pub(crate) use table_reader::TableReader;
 
 use crate::kernel::{KernelError, catalog};
 

@@ -1,5 +1,6 @@
 //! Describes an nftables table, and plans the `nft` script that installs it. Pure.
 
+use super::baseline::Baseline;
 use crate::plan::Family;
 use crate::plan::host::SERVICE_FLOW_MARK;
 use std::collections::{BTreeMap, BTreeSet};
@@ -145,6 +146,7 @@ impl TableChange {
         for TableChain { name, rules, .. } in &self.written_chains {
             script.extend(rules.iter().map(|rule| format!("add rule {id} {name} {rule}\n")));
         }
+        // Deletions come first, because a new range may overlap an old one.
         for (verb, sets) in [("delete", &self.removed_elements), ("add", &self.added_elements)] {
             script.extend(sets.iter().map(|(set, elements)| element_command(verb, id, set, elements.iter())));
         }
@@ -154,8 +156,10 @@ impl TableChange {
         script
     }
 
-    pub(super) fn apply_to(mut self, table: &mut Table) {
+    pub(super) fn apply_to(mut self, table: &mut Table, baseline: &mut Baseline) {
         self.removed_chains.extend(self.written_chains.iter().map(|chain| chain.name.clone()));
+        self.removed_chains.iter().for_each(|name| baseline.forget_chain(name));
+        self.added_elements.iter().for_each(|(set, elements)| baseline.expect_elements(set, elements.len()));
         table.chains.retain(|chain| !self.removed_chains.contains(&chain.name));
         table.chains.extend(self.written_chains);
         for set in &mut table.sets {
@@ -194,10 +198,7 @@ pub(crate) fn needs_no_escaping(name: &str) -> bool {
     !name.is_empty() && name.bytes().all(is_plain)
 }
 
-/// How many rules and elements a table has.
-///
-/// Drift is judged by these counts, because the kernel lists rules as bytecode that only `nft` can translate back, and
-/// starting `nft` for each check would cost far more. They reveal a flush, a deletion or an addition.
+/// How many rules and elements a table has. That reveals a flush, a deletion or an addition.
 #[derive(Debug, Default)]
 pub(super) struct Counts {
     /// By the name of the chain. A chain without rules is left out.
@@ -207,29 +208,37 @@ pub(super) struct Counts {
 }
 
 impl Table {
-    /// Returns the `nft` script that turns `installed` into this table; empty if they are equal.
-    ///
-    /// If only elements differ, it changes just those. Otherwise, or without `installed`, it replaces whatever the
-    /// kernel has. Either way it is one transaction, so packets never see half of it.
-    pub fn script(&self, id: TableId, installed: Option<&Self>) -> String {
-        let mut script = String::new();
-        match installed.filter(|installed| self.has_same_structure(installed)) {
-            Some(installed) => {
-                for (new, old) in self.sets.iter().zip(&installed.sets) {
-                    // Deletions come first, because a new range may overlap an old one.
-                    script += &element_command("delete", id, &new.name, old.elements().difference(new.elements()));
-                    script += &element_command("add", id, &new.name, new.elements().difference(old.elements()));
-                }
-            }
-            None => {
-                script += &id.removal_script();
-                script += &self.definition(id);
-                for set in &self.sets {
-                    script += &element_command("add", id, &set.name, set.elements().iter());
-                }
-            }
-        }
+    /// Returns the `nft` script that replaces whatever the kernel has. It is one transaction, so packets never see half
+    /// of it.
+    pub fn script(&self, id: TableId) -> String {
+        let mut script = id.removal_script() + &self.definition(id);
+        script.extend(self.sets.iter().map(|set| element_command("add", id, &set.name, set.elements().iter())));
         script
+    }
+
+    /// Returns the script that a keeper runs to turn `installed` into this table.
+    #[cfg(test)]
+    pub fn script_after(&self, id: TableId, installed: Option<&Self>) -> String {
+        let change = installed.and_then(|installed| self.change_from(installed));
+        change.map_or_else(|| self.script(id), |change| change.script(id))
+    }
+
+    /// Returns the change that turns `installed` into this table, if they differ in nothing but elements.
+    pub(super) fn change_from(&self, installed: &Self) -> Option<TableChange> {
+        if !self.has_same_structure(installed) {
+            return None;
+        }
+        let only_in = |first: &Set, second: &Set| first.elements().difference(second.elements()).cloned().collect();
+        let mut change = TableChange::default();
+        for (new, old) in self.sets.iter().zip(&installed.sets) {
+            change.removed_elements.insert(new.name.clone(), only_in(old, new));
+            change.added_elements.insert(new.name.clone(), only_in(new, old));
+        }
+        Some(change)
+    }
+
+    pub(super) fn base_chains(&self) -> impl Iterator<Item = &str> {
+        self.chains.iter().filter(|chain| chain.declaration.is_some()).map(|chain| chain.name.as_str())
     }
 
     fn has_same_structure(&self, other: &Self) -> bool {
@@ -314,15 +323,15 @@ mod tests {
         let expected = "add table inet t\ndelete table inet t\ntable inet t {\nset ports { type inet_service; }\n\
                         chain input {\ntype filter hook input priority 0;\naccept\n}\n}\n\
                         add element inet t ports { 53, 80 }\n";
-        assert_eq!(table("accept", &[53, 80]).script(ID, None), expected);
+        assert_eq!(table("accept", &[53, 80]).script(ID), expected);
     }
 
     #[test]
     fn update_touches_only_changed_elements() {
         let installed = table("accept", &[53, 80]);
-        assert_eq!(installed.script(ID, Some(&installed)), "");
+        assert_eq!(installed.change_from(&installed).unwrap().script(ID), "");
         assert_eq!(
-            table("accept", &[53, 443]).script(ID, Some(&installed)),
+            table("accept", &[53, 443]).change_from(&installed).unwrap().script(ID),
             "delete element inet t ports { 80 }\nadd element inet t ports { 443 }\n"
         );
     }
@@ -332,7 +341,7 @@ mod tests {
         let installed = table("accept", &[53]);
         let other_set = Table { sets: vec![Set::new("ports", "type mark;", [53])], ..installed.clone() };
         for changed in [table("drop", &[53]), other_set] {
-            assert_eq!(changed.script(ID, Some(&installed)), changed.script(ID, None));
+            assert!(changed.change_from(&installed).is_none());
         }
     }
 }

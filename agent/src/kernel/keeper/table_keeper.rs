@@ -1,5 +1,6 @@
 //! Installs, repairs and removes one nftables table.
 
+use super::baseline::{Baseline, Hashes};
 use super::inventory::{Entry, Installed, Inventory};
 use super::maintain::Status;
 use super::table::{Table, TableChange, TableFamily, TableId};
@@ -19,6 +20,7 @@ const PAUSE_PER_ELEMENT: Duration = Duration::from_millis(1);
 pub(crate) struct TableKeeper {
     id: TableId,
     state: State,
+    inventory: Inventory,
     entry: Entry,
     reader: TableReader,
     replaced_at: Option<Instant>,
@@ -44,13 +46,33 @@ enum State {
 struct InstalledTable {
     id: TableId,
     content: Table,
+    baseline: Baseline,
+    /// Whether the baseline may lack something that the keeper has written.
+    has_unread_writes: bool,
 }
 
 impl InstalledTable {
-    fn compare(&self, reader: &mut TableReader, depth: Depth) -> Result<Vec<String>, KernelError> {
-        let differences = reader.differences(self.id, &self.content, depth);
-        let differences = differences.map_err(|source| read_error(self.id, source))?;
-        Ok(differences.iter().map(|difference| format!("table {}: {difference}", self.id)).collect())
+    /// Returns the differences, and what the kernel has listed.
+    fn compare(&self, reader: &mut TableReader, depth: Depth) -> Result<(Vec<String>, Hashes), KernelError> {
+        let mut read = || {
+            let listing = reader.list(self.id, &self.content, depth).map_err(|source| read_error(self.id, source))?;
+            let Some((counts, hashes)) = listing else {
+                return Ok((vec!["the table is missing".to_owned()], Hashes::new()));
+            };
+            let mut differences = self.content.differences(&counts);
+            if differences.is_empty() {
+                differences = self.baseline.differences(&hashes);
+            }
+            Ok::<_, KernelError>((differences, hashes))
+        };
+        let (mut differences, mut hashes) = read()?;
+        if !differences.is_empty() {
+            // A dump can skip elements while the kernel resizes a set, so only what a second one confirms counts.
+            let (again, listed_again) = read()?;
+            differences.retain(|difference| again.contains(difference));
+            hashes = if again.is_empty() { listed_again } else { Hashes::new() };
+        }
+        Ok((differences.iter().map(|difference| format!("table {}: {difference}", self.id)).collect(), hashes))
     }
 
     /// Returns the earliest time for counting the elements again, after doing so now.
@@ -62,7 +84,7 @@ impl InstalledTable {
 
 impl Installed for InstalledTable {
     fn differences(&self) -> Result<Vec<String>, KernelError> {
-        self.compare(&mut TableReader::default(), Depth::RulesAndElements)
+        self.compare(&mut TableReader::default(), Depth::RulesAndElements).map(|(differences, _)| differences)
     }
 }
 
@@ -73,6 +95,7 @@ impl TableKeeper {
         Self {
             id: TableId { family, name },
             state: State::Unknown,
+            inventory: inventory.clone(),
             entry: inventory.new_entry(),
             reader: TableReader::default(),
             replaced_at: None,
@@ -105,34 +128,32 @@ impl TableKeeper {
         let Some(wanted) = wanted else {
             self.forget();
             remove_table(&mut self.reader, self.id)?;
+            self.inventory.release_tables(|id| *id == self.id);
             self.state = State::Absent;
             return Ok(());
         };
         self.check();
-        let mut count_elements_at = Instant::now();
-        let installed = match &self.state {
-            State::Installed { table, .. } if table.content == *wanted => return Ok(()),
-            State::Installed { table, count_elements_at: scheduled, .. } => {
-                count_elements_at = *scheduled;
-                Some(table.clone())
+        if let State::Installed { table, .. } = &self.state {
+            if table.content == *wanted {
+                return Ok(());
             }
-            State::Unknown | State::Absent | State::Drifted => None,
-        };
-        self.forget();
-
-        // An update fails if another program has exchanged an element, which leaves the counts as they were.
-        let is_updated = installed.is_some_and(|old| nft(&wanted.script(self.id, Some(&old.content))).is_ok());
-        if !is_updated {
-            nft(&wanted.script(self.id, None))?;
-            self.replaced_at = Some(Instant::now());
+            if wanted.change_from(&table.content).is_some_and(|change| self.update(change)) {
+                return Ok(());
+            }
         }
-        let table = Arc::new(InstalledTable { id: self.id, content: wanted.clone() });
+        self.forget();
+        self.inventory.want_table(self.id);
+        nft(&wanted.script(self.id))?;
+        self.replaced_at = Some(Instant::now());
+        let (content, baseline) = (wanted.clone(), Baseline::default());
+        let table = Arc::new(InstalledTable { id: self.id, content, baseline, has_unread_writes: true });
         self.entry.set(table.clone());
-        self.state = State::Installed { table, intact_at: None, count_elements_at };
+        self.state = State::Installed { table, intact_at: None, count_elements_at: Instant::now() };
+        self.check();
         Ok(())
     }
 
-    /// Changes a part of the installed table, without reading the rest. Returns `false` if it must be synced instead.
+    /// Changes a part of the installed table. Returns `false` if it must be synced instead.
     pub fn update(&mut self, change: TableChange) -> bool {
         let State::Installed { table, .. } = &mut self.state else { return false };
         let script = change.script(self.id);
@@ -145,9 +166,11 @@ impl TableKeeper {
             self.forget();
             return false;
         }
-        change.apply_to(&mut Arc::make_mut(table).content);
+        let changed = Arc::make_mut(table);
+        change.apply_to(&mut changed.content, &mut changed.baseline);
+        changed.has_unread_writes = true;
         self.entry.set(table.clone());
-        true
+        !self.has_drifted()
     }
 
     /// Visits the elements of a set that rules fill.
@@ -177,11 +200,22 @@ impl TableKeeper {
         }
         let depth = if Instant::now() >= *count_elements_at { Depth::RulesAndElements } else { Depth::Rules };
         // A table that cannot be read is written again. That repairs it, or fails with an error that the caller reports.
-        let differences = table.compare(&mut self.reader, depth).unwrap_or_else(|error| vec![error.to_string()]);
+        let compared = table.compare(&mut self.reader, depth);
+        let (differences, hashes) = compared.unwrap_or_else(|error| (vec![error.to_string()], Hashes::new()));
         if let Some(first) = differences.first() {
             tracing::warn!(differences = differences.len(), "repairing drift: {first}");
             self.state = State::Drifted;
-        } else if depth == Depth::RulesAndElements {
+            return;
+        }
+        let is_complete = depth == Depth::RulesAndElements && !hashes.is_empty();
+        if table.has_unread_writes {
+            self.entry.clear();
+            let read = Arc::make_mut(table);
+            read.baseline.learn(hashes);
+            read.has_unread_writes = !is_complete;
+            self.entry.set(table.clone());
+        }
+        if is_complete {
             *intact_at = generation;
             *count_elements_at = table.next_count_at();
         }
@@ -211,7 +245,7 @@ fn remove_table(reader: &mut TableReader, id: TableId) -> Result<(), KernelError
     if exists { nft(&id.removal_script()) } else { Ok(()) }
 }
 
-fn nft(script: &str) -> Result<(), KernelError> {
+pub(super) fn nft(script: &str) -> Result<(), KernelError> {
     run(None, "nft", &["--file", "-"], script).map(drop)
 }
 

@@ -1,17 +1,21 @@
 //! Reads what the kernel has of an nftables table, over netlink (linux/netfilter/nf_tables.h). It starts no process,
 //! so checks are cheap and a host that needs no table needs no `nft`.
 
+use super::baseline::{Hashes, Part};
 use super::table::{Counts, Table, TableFamily, TableId};
+use crate::kernel::catalog;
 use crate::kernel::linux::wire::{NetlinkSocket, Request, attributes, find_attribute, parse_string, put_string};
 use crate::kernel::linux::{ExpiringElement, parse_expiring};
 use netlink_sys::protocols::NETLINK_NETFILTER;
 use nix::errno::Errno;
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::io;
 
 /// The high byte of the type of every nftables message.
 const NFNL_SUBSYS_NFTABLES: u16 = 10 << 8;
 const NFT_MSG_GETTABLE: u16 = NFNL_SUBSYS_NFTABLES | 1;
+const NFT_MSG_GETCHAIN: u16 = NFNL_SUBSYS_NFTABLES | 4;
 const NFT_MSG_GETRULE: u16 = NFNL_SUBSYS_NFTABLES | 7;
 const NFT_MSG_GETSETELEM: u16 = NFNL_SUBSYS_NFTABLES | 13;
 const NFT_MSG_GETGEN: u16 = NFNL_SUBSYS_NFTABLES | 16;
@@ -20,9 +24,16 @@ const NFT_MSG_GETGEN: u16 = NFNL_SUBSYS_NFTABLES | 16;
 const HEADER_BYTES: usize = 4;
 /// Messages about tables, rules and elements all name the table in their first attribute.
 const NFTA_TABLE_NAME: u16 = 1;
+const NFTA_TABLE_FLAGS: u16 = 2;
+const NFTA_TABLE_HANDLE: u16 = 4;
+const NFTA_CHAIN_NAME: u16 = 3;
+const NFTA_CHAIN_HOOK: u16 = 4;
+const NFTA_CHAIN_POLICY: u16 = 5;
 const NFTA_GEN_ID: u16 = 1;
 const NFTA_RULE_CHAIN: u16 = 2;
 const NFTA_RULE_HANDLE: u16 = 3;
+const NFTA_RULE_EXPRESSIONS: u16 = 4;
+const NFTA_DATA_VALUE: u16 = 1;
 const NFTA_SET_ELEM_LIST_SET: u16 = 2;
 const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
 const NFTA_SET_ELEM_KEY: u16 = 1;
@@ -45,19 +56,40 @@ pub(super) enum Depth {
 /// Keep the reader for repeated checks. Closing a netfilter socket waits for any nftables transaction that is running,
 /// even another program's, and that can take seconds.
 #[derive(Default)]
-pub(super) struct TableReader {
+pub(crate) struct TableReader {
     socket: Option<NetlinkSocket>,
 }
 
 impl TableReader {
     /// Returns whether the table exists. A kernel without nftables has none.
     pub fn exists(&mut self, id: TableId) -> io::Result<bool> {
-        let request = Request { kind: NFT_MSG_GETTABLE, flags: 0, body: selector(id) };
+        Ok(self.get(NFT_MSG_GETTABLE, selector(id))?.is_some())
+    }
+
+    /// Returns the attributes of one table or chain, if it exists.
+    fn get(&mut self, kind: u16, body: Vec<u8>) -> io::Result<Option<Vec<u8>>> {
+        let request = Request { kind, flags: 0, body };
         match self.exchange(|socket| socket.request(&request)) {
-            Ok(_) => Ok(true),
-            Err(error) if is_absent(&error) => Ok(false),
+            Ok(replies) => Ok(replies.first().map(|(_, body)| fields(body).to_vec())),
+            Err(error) if is_absent(&error) => Ok(None),
             Err(error) => Err(error),
         }
+    }
+
+    /// Returns the tables of the catalog that exist, each with its handle. The kernel never uses a handle again.
+    pub(super) fn own_tables(&mut self) -> io::Result<Vec<(TableId, u64)>> {
+        let tables = match self.dump(NFT_MSG_GETTABLE, &[0; HEADER_BYTES]) {
+            Err(error) if is_absent(&error) => return Ok(Vec::new()),
+            dumped => dumped?,
+        };
+        let parse = |body: &Vec<u8>| {
+            let family = TableFamily::ALL.into_iter().find(|family| body.first() == Some(&family_number(*family)))?;
+            let listed_name = parse_string(find_attribute(fields(body), NFTA_TABLE_NAME));
+            let name = catalog::TABLES.into_iter().find(|name| *name == listed_name)?;
+            let handle = find_attribute(fields(body), NFTA_TABLE_HANDLE).try_into().map_or(0, u64::from_be_bytes);
+            Some((TableId { family, name }, handle))
+        };
+        Ok(tables.iter().filter_map(parse).collect())
     }
 
     /// Returns the number that the kernel raises with every change to any table.
@@ -68,43 +100,47 @@ impl TableReader {
         generation.ok_or_else(|| io::Error::other("the kernel reported no generation"))
     }
 
-    /// Describes how the kernel's table differs from `table`.
-    pub fn differences(&mut self, id: TableId, table: &Table, depth: Depth) -> io::Result<Vec<String>> {
-        let mut differences = table.differences(&self.count(id, table, depth)?);
-        if differences.is_empty() {
-            return Ok(differences);
+    /// Reads the kernel's version of `table`. Returns `None` if it has none.
+    pub(super) fn list(&mut self, id: TableId, table: &Table, depth: Depth) -> io::Result<Option<(Counts, Hashes)>> {
+        let Some(header) = self.get(NFT_MSG_GETTABLE, selector(id))? else { return Ok(None) };
+        // A reloaded table may differ in nothing but an anonymous set, which rules only name.
+        let handle = (id.name != catalog::SHARED_TABLE).then(|| find_attribute(&header, NFTA_TABLE_HANDLE));
+        let mut hashes =
+            Hashes::from([(Part::Table, [hash((handle, find_attribute(&header, NFTA_TABLE_FLAGS)))].into())]);
+
+        let mut chains = self.hash_rules(id)?;
+        let rules = chains.iter().map(|(name, rules)| (name.clone(), rules.len())).collect();
+        for name in table.base_chains() {
+            let mut request = selector(id);
+            put_string(&mut request, NFTA_CHAIN_NAME, name);
+            let chain = self.get(NFT_MSG_GETCHAIN, request)?.unwrap_or_default();
+            let declaration = [NFTA_CHAIN_HOOK, NFTA_CHAIN_POLICY].map(|kind| find_attribute(&chain, kind));
+            chains.entry(name.to_owned()).or_default().push(hash(declaration));
         }
-        if !self.exists(id)? {
-            return Ok(vec!["the table is missing".to_owned()]);
+        hashes.extend(chains.into_iter().map(|(name, content)| (Part::Chain(name), [hash(content)].into())));
+
+        let mut counts = Counts { rules, elements: BTreeMap::new() };
+        for set in table.declared_sets().filter(|_| depth == Depth::RulesAndElements) {
+            let [elements, ends] = self.hash_elements(id, set)?;
+            counts.elements.insert(set.to_owned(), elements.len());
+            hashes.extend([(Part::Elements(set.to_owned()), elements), (Part::RangeEnds(set.to_owned()), ends)]);
         }
-        // A dump can skip elements while the kernel resizes a set, so only what a second one confirms counts.
-        let confirmed = table.differences(&self.count(id, table, depth)?);
-        differences.retain(|difference| confirmed.contains(difference));
-        Ok(differences)
+        Ok(Some((counts, hashes)))
     }
 
-    fn count(&mut self, id: TableId, table: &Table, depth: Depth) -> io::Result<Counts> {
-        let mut counts = Counts { rules: self.count_rules(id)?, elements: BTreeMap::new() };
-        if depth == Depth::RulesAndElements {
-            for set in table.declared_sets() {
-                counts.elements.insert(set.to_owned(), self.count_elements(id, set)?);
-            }
-        }
-        Ok(counts)
-    }
-
-    fn count_rules(&mut self, id: TableId) -> io::Result<BTreeMap<String, usize>> {
+    /// Returns a hash for each rule of each chain.
+    fn hash_rules(&mut self, id: TableId) -> io::Result<BTreeMap<String, Vec<u64>>> {
         let rules = self.dump(NFT_MSG_GETRULE, &selector(id))?;
         // A dump that had to be repeated can list a rule twice.
         let mut handles = BTreeSet::new();
-        let mut counts = BTreeMap::new();
+        let mut chains = BTreeMap::<String, Vec<u64>>::new();
         for rule in rules.iter().map(|body| fields(body)) {
             if handles.insert(find_attribute(rule, NFTA_RULE_HANDLE)) {
                 let chain = parse_string(find_attribute(rule, NFTA_RULE_CHAIN));
-                *counts.entry(chain).or_default() += 1;
+                chains.entry(chain).or_default().push(hash(find_attribute(rule, NFTA_RULE_EXPRESSIONS)));
             }
         }
-        Ok(counts)
+        Ok(chains)
     }
 
     /// Visits the elements of a set that rules fill.
@@ -119,19 +155,22 @@ impl TableReader {
         self.dump(NFT_MSG_GETSETELEM, &request)
     }
 
-    fn count_elements(&mut self, id: TableId, set: &str) -> io::Result<usize> {
-        let messages = self.dump_elements(id, set)?;
-        let mut keys = BTreeSet::new();
-        for message in &messages {
-            for (_, element) in attributes(find_attribute(fields(message), NFTA_SET_ELEM_LIST_ELEMENTS)) {
-                // The kernel stores a range as its start and its end. Counting the starts counts the ranges.
+    /// Returns a hash for each element or start of a range, and one for each end.
+    fn hash_elements(&mut self, id: TableId, set: &str) -> io::Result<[BTreeSet<u64>; 2]> {
+        let (mut elements, mut ends) = (BTreeSet::new(), BTreeSet::new());
+        for message in self.dump_elements(id, set)? {
+            for (_, element) in attributes(find_attribute(fields(&message), NFTA_SET_ELEM_LIST_ELEMENTS)) {
                 let flags = number(find_attribute(element, NFTA_SET_ELEM_FLAGS)).unwrap_or(0);
+                let key = find_attribute(find_attribute(element, NFTA_SET_ELEM_KEY), NFTA_DATA_VALUE);
                 if flags & NFT_SET_ELEM_INTERVAL_END == 0 {
-                    keys.insert(find_attribute(element, NFTA_SET_ELEM_KEY));
+                    elements.insert(hash(element));
+                } else if key.iter().any(|byte| *byte != 0) {
+                    // `nft` adds an end at zero that belongs to no range.
+                    ends.insert(hash(key));
                 }
             }
         }
-        Ok(keys.len())
+        Ok([elements, ends])
     }
 
     /// Returns the bodies of the messages of a dump. A missing table or set has none.
@@ -164,16 +203,26 @@ fn is_absent(error: &io::Error) -> bool {
 /// Returns the start of a request about one table.
 fn selector(id: TableId) -> Vec<u8> {
     let mut body = vec![0; HEADER_BYTES];
-    // The values of `NFPROTO_*`.
-    body[0] = match id.family {
+    body[0] = family_number(id.family);
+    put_string(&mut body, NFTA_TABLE_NAME, id.name);
+    body
+}
+
+/// Returns the value of `NFPROTO_*`.
+fn family_number(family: TableFamily) -> u8 {
+    match family {
         TableFamily::Inet => 1,
         TableFamily::Ip => 2,
         TableFamily::Arp => 3,
         TableFamily::Bridge => 7,
         TableFamily::Ip6 => 10,
-    };
-    put_string(&mut body, NFTA_TABLE_NAME, id.name);
-    body
+    }
+}
+
+fn hash(content: impl Hash) -> u64 {
+    let mut hasher = DefaultHasher::new();
+    content.hash(&mut hasher);
+    hasher.finish()
 }
 
 fn fields(body: &[u8]) -> &[u8] {

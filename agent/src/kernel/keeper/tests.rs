@@ -49,6 +49,21 @@ fn table_drift_is_reported_and_repaired() {
             ("table inet fairlead-pods { chain other { drop; }; }", "chain other has 1 rule(s) instead of 0"),
             ("flush set inet fairlead-pods ranges", "set ranges has 0 element(s) instead of 3"),
             ("add element inet fairlead-pods ports { 22 }", "set ports has 2 element(s) instead of 1"),
+            (
+                "flush chain inet fairlead-pods input\ntable inet fairlead-pods { chain input { accept; accept; }; }",
+                "chain input has changed",
+            ),
+            ("add chain inet fairlead-pods input { policy drop; }", "chain input has changed"),
+            ("add table inet fairlead-pods { flags dormant; }", "the table was replaced or disabled"),
+            (
+                "flush set inet fairlead-pods ports\nadd element inet fairlead-pods ports { 22 }",
+                "set ports has other elements",
+            ),
+            (
+                "flush set inet fairlead-pods ranges\n\
+                 add element inet fairlead-pods ranges { 0.0.0.0/7, 10.0.0.0/24, 10.0.1.0/24 }",
+                "set ranges has other ranges",
+            ),
         ] {
             assert!(!keeper.has_drifted());
             assert_eq!(inventory.differences(), NONE);
@@ -60,6 +75,24 @@ fn table_drift_is_reported_and_repaired() {
         keeper.sync(None).unwrap();
         assert_eq!(sh("nft list ruleset"), "");
         assert_eq!(inventory.differences(), NONE);
+    });
+}
+
+#[test]
+fn only_a_table_that_returns_unwanted_is_removed() {
+    on_new_host(|| {
+        let (inventory, mut strays) = (Inventory::default(), strays::Strays::default());
+        nft("add table inet fairlead-bridges\nadd table inet fairlead-other");
+        let inherited = sh("nft list ruleset");
+        strays.remove(&inventory).unwrap();
+        let mut keeper = TableKeeper::new(&inventory, TableFamily::Inet, PODS_TABLE);
+        keeper.sync(Some(&table([80]))).unwrap();
+        strays.remove(&inventory).unwrap();
+        let saved = sh("nft list table inet fairlead-pods");
+        keeper.sync(None).unwrap();
+        nft(&saved);
+        strays.remove(&inventory).unwrap();
+        assert_eq!(sh("nft list ruleset"), inherited);
     });
 }
 

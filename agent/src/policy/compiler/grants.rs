@@ -1,9 +1,8 @@
-//! Decides what each destination and each client is granted, and which rules a set of grants needs. Pure.
+//! Decides what each destination and each client is granted. Pure.
 
 use super::blocks;
 use super::model::{Model, PodId};
-use super::ranges::{self, AddressRange};
-use super::ruleset::{Key, Ports, Rule};
+use super::ruleset::{Key, Ports};
 use crate::plan::service::Protocol;
 use fairlead_proto::model::policy::{self, Direction};
 use fairlead_proto::v1::PolicyPod;
@@ -14,7 +13,11 @@ use std::collections::{BTreeMap, BTreeSet};
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Grant {
     /// The client is a peer of this ingress rule of the policy.
-    IngressPeers(NamespacedName, usize),
+    IngressPeers { policy: NamespacedName, rule: usize, is_destination_remote: bool },
+    /// The packet comes from a node that has such a peer, or may be relaying one.
+    NodesOfPeers(NamespacedName, usize),
+    /// The other end is in the ranges of this rule's blocks. All chains that need a long list jump to one with this grant.
+    Ranges(NamespacedName, Direction, usize),
     /// The policy selects the client for egress.
     Selected(NamespacedName),
     /// The destination is in a block of this egress rule of the policy.
@@ -79,7 +82,9 @@ pub(super) fn ingress(model: &Model, destination: Key) -> Option<Isolation> {
             is_isolated = true;
             is_audited &= model.is_audited(&name.namespace);
             for (index, rule) in policy.rules(Direction::Ingress).iter().enumerate() {
-                add(&mut grants, &Grant::IngressPeers(name.clone(), index), rule, Some(&owner));
+                let is_destination_remote = !model.is_local(owner.pod);
+                let grant = Grant::IngressPeers { policy: name.clone(), rule: index, is_destination_remote };
+                add(&mut grants, &grant, rule, Some(&owner));
             }
         }
         if model.is_local(owner.pod) {
@@ -87,6 +92,19 @@ pub(super) fn ingress(model: &Model, destination: Key) -> Option<Isolation> {
         }
     }
     is_isolated.then_some(Isolation { grants, is_audited })
+}
+
+/// Returns the nodes whose judgement counts for a destination with these `ingress` grants.
+pub(super) fn nodes_of_peers(ingress: &Grants) -> Grants {
+    let mut by_node = Grants::new();
+    for (ports, grants) in ingress {
+        for grant in grants {
+            if let Grant::IngressPeers { policy, rule, .. } = grant {
+                by_node.entry(*ports).or_default().insert(Grant::NodesOfPeers(policy.clone(), *rule));
+            }
+        }
+    }
+    by_node
 }
 
 /// Returns which restricted clients may call a destination, and whether that is final. Otherwise [`blocks()`] may still
@@ -147,57 +165,4 @@ pub(super) fn blocks(model: &Model, client: Key) -> Option<Isolation> {
         }
     }
     isolation
-}
-
-/// Returns the rules that accept what any of the grants allows.
-pub(super) fn rules(model: &Model, grants: &BTreeSet<Grant>, agent_user: u32) -> Vec<Rule> {
-    let mut clients = BTreeSet::new();
-    let mut sources = Vec::new();
-    let mut destinations = Vec::new();
-    let find = |name, direction, index: &usize| model.policies.get(name)?.rules(direction).get(*index);
-    for grant in grants {
-        match grant {
-            Grant::Host => clients.extend([Key::User(0), Key::User(agent_user)]),
-            Grant::Itself(id) => clients.extend(model.pods.get(id).into_iter().flat_map(|pod| model.clients_of(pod))),
-            Grant::Selected(name) => {
-                let Some(policy) = model.policies.get(name) else { continue };
-                let is_selected = |pod| model.is_local(pod) && policy.selects(pod, Direction::Egress);
-                clients.extend(model.client_pods().filter(|(_, pod)| is_selected(pod)).map(|(key, _)| key));
-            }
-            Grant::IngressPeers(name, index) => {
-                let Some(rule) = find(name, Direction::Ingress, index) else { continue };
-                if rule.matches_everyone() {
-                    return vec![Rule::Accept];
-                }
-                let admitted = model.client_pods().filter(|(_, pod)| rule.names_pod(pod, &model.namespaces));
-                clients.extend(admitted.map(|(key, _)| key));
-                sources.extend(rule.blocks().iter().flat_map(|block| blocks::sources(model, block)));
-            }
-            Grant::EgressBlocks(name, index) => {
-                let Some(rule) = find(name, Direction::Egress, index) else { continue };
-                if rule.matches_everyone() {
-                    return vec![Rule::Accept];
-                }
-                destinations.extend(rule.blocks().iter().flat_map(ranges::of_block));
-            }
-        }
-    }
-
-    let mut users = Vec::new();
-    for client in clients {
-        match client {
-            Key::User(user) => users.push(user),
-            Key::Address(address) => sources.push(address.into()),
-            _ => {}
-        }
-    }
-    let mut rules = Vec::from_iter((!users.is_empty()).then_some(Rule::AcceptUsers(users)));
-    rules.extend(by_family(sources).map(Rule::AcceptSources));
-    rules.extend(by_family(destinations).map(Rule::AcceptDestinations));
-    rules
-}
-
-fn by_family(ranges: Vec<AddressRange>) -> impl Iterator<Item = Vec<AddressRange>> {
-    let (ipv4, ipv6): (Vec<_>, Vec<_>) = ranges::merge(ranges).into_iter().partition(|range| range.first.is_ipv4());
-    [ipv4, ipv6].into_iter().filter(|ranges| !ranges.is_empty())
 }

@@ -1,9 +1,10 @@
 //! Compiles policies and pods into a [`Ruleset`], and keeps it current as they change. Pure.
 //!
 //! A packet's destination leads to a chain that selects by port. That jumps to *grant chains*, which accept the allowed
-//! clients. A remote pod therefore changes only its own elements, and a local one also the grant chains that name it.
+//! clients. A pod therefore changes only its own elements, and the grant chains that name it or its node.
 
 mod blocks;
+mod grant_rules;
 mod grants;
 pub(super) mod model;
 mod ranges;
@@ -16,9 +17,10 @@ pub(super) use ranges::AddressRange;
 use fairlead_proto::model::policy::{self, Direction, Policy};
 use fairlead_proto::v1::{PodPlacement, PolicyMode, PolicyNamespace, PolicyNode, PolicyPod};
 use fairlead_proto::view::NamespacedName;
+use grant_rules::Allowed;
 use grants::{Grant, Grants};
 use ipnet::IpNet;
-use model::{Model, PodId, parse_all};
+use model::{Bridges, Model, PodId, parse_all, sources_of_node};
 use ruleset::{ChainId, Changes, Key, Ports, Role, Rule, Ruleset};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -33,19 +35,15 @@ pub(super) enum Change {
     Mode(PolicyMode),
     Namespace(String, Option<PolicyNamespace>),
     Nodes(BTreeMap<String, PolicyNode>),
-    Gateways(BTreeSet<IpAddr>),
+    Bridges(Bridges),
     Policy(NamespacedName, Option<Arc<Policy>>),
     Pod(PodId, Option<Box<PolicyPod>>),
 }
-
-/// The destinations of local pods that the other nodes know.
-pub(super) type Announced = BTreeSet<(PodId, Key)>;
 
 #[derive(Default)]
 pub(super) struct Compiler {
     model: Model,
     agent_user: u32,
-    announced: Announced,
     /// The policies that select a local client for egress.
     restricting: BTreeSet<NamespacedName>,
     grant_chains: BTreeMap<ChainId, BTreeSet<Grant>>,
@@ -90,9 +88,11 @@ impl Stale {
 
     fn has_grant(&self, grant: &Grant) -> bool {
         match grant {
-            Grant::IngressPeers(name, _) | Grant::Selected(name) | Grant::EgressBlocks(name, _) => {
-                self.policies.contains(name)
-            }
+            Grant::IngressPeers { policy: name, .. }
+            | Grant::NodesOfPeers(name, _)
+            | Grant::Ranges(name, ..)
+            | Grant::Selected(name)
+            | Grant::EgressBlocks(name, _) => self.policies.contains(name),
             Grant::Itself(id) => self.pods.contains(id),
             Grant::Host => false,
         }
@@ -124,8 +124,8 @@ impl Compiler {
                 self.stale.add_everything(&self.model);
                 self.model.set_nodes(nodes);
             }
-            Change::Gateways(gateways) => {
-                self.model.gateways = gateways;
+            Change::Bridges(bridges) => {
+                self.model.bridges = bridges;
                 self.stale.everything = true;
             }
             Change::Policy(name, policy) => self.set_policy(name, policy),
@@ -162,19 +162,11 @@ impl Compiler {
             self.stale.add_keys_of(pod, model);
             if !model.clients_of(pod).is_empty() {
                 self.stale.pods.insert(id.clone());
+            }
+            if !self.stale.everything {
                 self.stale.policies.extend(policies_about_client(model, pod).cloned());
             }
         }
-    }
-
-    /// Sets the local destinations for which the other nodes' judgement is accepted.
-    pub fn set_announced(&mut self, announced: Announced) {
-        self.stale.destinations.extend(self.announced.symmetric_difference(&announced).map(|(_, key)| *key));
-        self.announced = announced;
-    }
-
-    pub fn announced(&self) -> &Announced {
-        &self.announced
     }
 
     /// Returns whether an enforced policy isolates a local pod or gives it rights.
@@ -194,18 +186,16 @@ impl Compiler {
         }
         self.update_restricting(&mut stale);
         if !stale.policies.is_empty() || !stale.pods.is_empty() {
-            for (id, grants) in &self.grant_chains {
-                if grants.iter().any(|grant| stale.has_grant(grant)) {
-                    self.ruleset.rewrite_chain(*id, grants::rules(&self.model, grants, self.agent_user));
-                }
+            let outdated = self.grant_chains.iter().filter(|(_, grants)| grants.iter().any(|it| stale.has_grant(it)));
+            for (id, grants) in Vec::from_iter(outdated.map(|(id, grants)| (*id, grants.clone()))) {
+                let rules = self.grant_rules(&grants);
+                self.ruleset.rewrite_chain(id, rules);
             }
         }
         stale.destinations.into_iter().for_each(|key| self.compile_destination(key));
         stale.clients.into_iter().for_each(|key| self.compile_client(key));
         let changes = self.ruleset.take_changes();
-        for id in &changes.removed_chains {
-            self.grant_chains.remove(id);
-        }
+        self.grant_chains.retain(|id, _| self.ruleset.has_chain(*id));
         changes
     }
 
@@ -223,22 +213,41 @@ impl Compiler {
     }
 
     fn compile_peers(&mut self) {
-        let mut networks = Vec::new();
-        for node in self.model.nodes.values().filter(|node| node.active && node.name != self.model.node) {
-            networks.extend(parse_all::<IpAddr>(&node.addresses).map(IpNet::from));
-            networks.extend(parse_all::<IpNet>(&node.pod_cidrs));
+        for role in [Role::Peer, Role::Unstamped] {
+            let nodes = self.model.nodes.values().filter(|node| node.name != self.model.node && has_role(node, role));
+            let networks = IpNet::aggregate(&nodes.flat_map(sources_of_node).collect());
+            let keys = networks.into_iter().map(Key::Network).collect();
+            self.ruleset.set_members(role, |key| matches!(key, Key::Network(_)), &keys);
         }
-        let keys = IpNet::aggregate(&networks).into_iter().map(Key::Network).collect();
-        self.ruleset.set_members(Role::Peer, |key| matches!(key, Key::Network(_)), &keys);
+    }
+
+    fn compile_ingress(&mut self, key: Key, is_local: bool) {
+        let Some(grants::Isolation { grants, is_audited }) = grants::ingress(&self.model, key) else {
+            self.ruleset.set_chain((Role::Judged, key), None);
+            self.ruleset.set_chain((Role::Ingress, key), None);
+            return;
+        };
+        let is_wildcard = matches!(key, Key::Port(address, ..) if address.is_unspecified());
+        let judged = if is_wildcard {
+            None
+        } else if is_local && !is_audited {
+            Some(self.port_chain(grants::nodes_of_peers(&grants), None))
+        } else {
+            // This node is only a router, or the client's node has recorded the audited denial.
+            Some(self.ruleset.share_chain(vec![Rule::Accept]))
+        };
+        self.ruleset.set_chain((Role::Judged, key), judged);
+
+        let mut rules = Vec::from_iter((!is_local).then_some(Rule::Stamp));
+        rules.extend(self.jumps_to(grants));
+        rules.push(Rule::DenyIngress { is_audited });
+        let chain = self.ruleset.share_chain(rules);
+        self.ruleset.set_chain((Role::Ingress, key), Some(chain));
     }
 
     fn compile_destination(&mut self, key: Key) {
-        let isolation = grants::ingress(&self.model, key);
-        let is_judged = isolation.as_ref().is_some_and(|it| self.is_judged_by_peers(key, it.is_audited));
-        self.ruleset.set_member((Role::Judged, key), is_judged);
-        let chain =
-            isolation.map(|it| self.port_chain(it.grants, Some(Rule::DenyIngress { is_audited: it.is_audited })));
-        self.ruleset.set_chain((Role::Ingress, key), chain);
+        let is_local = self.owners(key).any(|pod| self.model.is_local(pod));
+        self.compile_ingress(key, is_local);
 
         let (grants, is_final) = grants::egress(&self.model, key, &self.restricting);
         let is_needed = is_final || !grants.is_empty();
@@ -246,32 +255,24 @@ impl Compiler {
         self.ruleset.set_chain((Role::Egress, key), chain);
 
         if let Key::Address(address) = key {
-            let is_peer = self.owners(key).any(|(_, pod)| self.is_peer_outside_ranges(pod, address));
-            let is_local = self.owners(key).any(|(_, pod)| self.model.is_local(pod));
-            self.ruleset.set_member((Role::Peer, key), is_peer && !is_local);
+            for role in [Role::Peer, Role::Unstamped] {
+                let is_member = self.owners(key).any(|pod| self.has_role_outside_ranges(pod, address, role));
+                self.ruleset.set_member((role, key), is_member && !is_local);
+            }
             self.ruleset.set_member((Role::Local, key), is_local);
         }
     }
 
-    fn owners(&self, destination: Key) -> impl Iterator<Item = (&PodId, &PolicyPod)> {
+    fn owners(&self, destination: Key) -> impl Iterator<Item = &PolicyPod> {
         let ids = self.model.destinations.get(&destination).into_iter().flat_map(BTreeMap::keys);
-        ids.filter_map(|id| self.model.pods.get_key_value(id))
+        ids.filter_map(|id| self.model.pods.get(id))
     }
 
-    fn is_judged_by_peers(&self, destination: Key, is_audited: bool) -> bool {
-        if matches!(destination, Key::Port(address, ..) if address.is_unspecified()) {
-            return false;
-        }
-        // In audit mode, waiting for the announcement would only list connections that no policy denies.
-        let mut local = self.owners(destination).filter(|(_, pod)| self.model.is_local(pod));
-        is_audited || local.all(|(id, _)| self.announced.contains(&(id.clone(), destination)))
-    }
-
-    /// Returns whether another node judges a pod whose address its ranges do not cover.
-    fn is_peer_outside_ranges(&self, pod: &PolicyPod, address: IpAddr) -> bool {
+    /// Returns whether a pod shares the `role` of its node, although that node's ranges do not cover its address.
+    fn has_role_outside_ranges(&self, pod: &PolicyPod, address: IpAddr, role: Role) -> bool {
         let Some(node) = self.model.nodes.get(&pod.node) else { return false };
         let is_in_range = parse_all::<IpNet>(&node.pod_cidrs).any(|range| range.contains(&address));
-        pod.placement() == PodPlacement::OnNode && node.active && !is_in_range
+        pod.placement() == PodPlacement::OnNode && has_role(node, role) && !is_in_range
     }
 
     fn compile_client(&mut self, key: Key) {
@@ -284,6 +285,12 @@ impl Compiler {
 
     /// Returns a chain that tries the grants of the packet's port, and then has the rule `otherwise`.
     fn port_chain(&mut self, grants: Grants, otherwise: Option<Rule>) -> ChainId {
+        let mut rules = self.jumps_to(grants);
+        rules.extend(otherwise);
+        self.ruleset.share_chain(rules)
+    }
+
+    fn jumps_to(&mut self, grants: Grants) -> Vec<Rule> {
         let mut rules = Vec::new();
         let mut by_port = Vec::new();
         for (ports, grants) in grants {
@@ -296,8 +303,7 @@ impl Compiler {
         for of_protocol in by_port.chunk_by(|left, right| left.0.protocol == right.0.protocol) {
             rules.extend(self.port_rules(of_protocol));
         }
-        rules.extend(otherwise);
-        self.ruleset.share_chain(rules)
+        rules
     }
 
     /// `jumps` must be of one protocol, and sorted by their first port.
@@ -317,11 +323,21 @@ impl Compiler {
     fn grant_chain(&mut self, grants: BTreeSet<Grant>) -> ChainId {
         let id = ChainId::of(&grants);
         if !self.ruleset.has_chain(id) {
-            self.ruleset.add_chain(id, grants::rules(&self.model, &grants, self.agent_user));
+            let rules = self.grant_rules(&grants);
+            self.ruleset.add_chain(id, rules);
             self.grant_chains.insert(id, grants);
         }
         id
     }
+
+    fn grant_rules(&mut self, grants: &BTreeSet<Grant>) -> Vec<Rule> {
+        Allowed::by(grants, &self.model, self.agent_user).into_rules(|list| self.grant_chain([list].into()))
+    }
+}
+
+/// `role` is [`Role::Peer`] or [`Role::Unstamped`].
+fn has_role(node: &PolicyNode, role: Role) -> bool {
+    node.active && (role == Role::Peer || !node.stamps)
 }
 
 /// Returns the policies whose grants match `pod` as a client.

@@ -5,6 +5,7 @@ use crate::plan::service::Protocol;
 use fairlead_proto::model::policy::{Direction, Policy};
 use fairlead_proto::v1::{PodPlacement, PolicyMode, PolicyNamespace, PolicyNode, PolicyPod};
 use fairlead_proto::view::NamespacedName;
+use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::str::FromStr;
@@ -12,6 +13,15 @@ use std::sync::Arc;
 
 /// See [`PolicyPod::id`].
 pub(in crate::policy) type PodId = Arc<str>;
+
+/// The networks of this host's containers.
+#[derive(Clone, Default, PartialEq, Eq)]
+pub(in crate::policy) struct Bridges {
+    /// The host's addresses in them.
+    pub gateways: BTreeSet<IpAddr>,
+    /// Those that other hosts know only by the node's address.
+    pub masqueraded: Vec<IpNet>,
+}
 
 #[derive(Default)]
 pub(in crate::policy) struct Model {
@@ -22,8 +32,8 @@ pub(in crate::policy) struct Model {
     pub nodes: BTreeMap<String, PolicyNode>,
     pub policies: BTreeMap<NamespacedName, Arc<Policy>>,
     pub pods: BTreeMap<PodId, PolicyPod>,
-    /// This host's addresses in the networks of its containers.
-    pub gateways: BTreeSet<IpAddr>,
+    pub bridges: Bridges,
+    pub own_node_addresses: Vec<IpAddr>,
     /// The node of each address of a node.
     pub node_addresses: BTreeMap<IpAddr, String>,
     /// The pods behind each destination. For a port, each has the number by which policies name it.
@@ -71,6 +81,7 @@ impl Model {
             self.node_addresses.extend(parse_all(&node.addresses).map(|address: IpAddr| (address, name.clone())));
         }
         self.nodes = nodes;
+        self.own_node_addresses = self.addresses_of_node(&self.node);
         self.destinations.clear();
         self.clients.clear();
         for (id, pod) in std::mem::take(&mut self.pods) {
@@ -150,6 +161,12 @@ impl Model {
     pub fn client_pods(&self) -> impl Iterator<Item = (Key, &PolicyPod)> {
         self.clients.iter().flat_map(|(key, ids)| ids.iter().filter_map(|id| Some((*key, self.pods.get(id)?))))
     }
+}
+
+/// Returns the addresses from which the connections of a node and its pods arrive.
+pub(super) fn sources_of_node(node: &PolicyNode) -> impl Iterator<Item = IpNet> {
+    let addresses = parse_all::<IpAddr>(&node.addresses).chain(parse_all(&node.temporary_addresses));
+    addresses.map(IpNet::from).chain(parse_all(&node.pod_cidrs))
 }
 
 /// Returns the values of the texts that are valid.

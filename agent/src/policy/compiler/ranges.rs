@@ -1,6 +1,7 @@
 //! Turns `ipBlock` peers into ranges of addresses that do not overlap, which nftables requires. Pure.
 
 use fairlead_proto::model::policy::Block;
+use ipnet::IpNet;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -17,6 +18,12 @@ impl From<IpAddr> for AddressRange {
     }
 }
 
+impl From<IpNet> for AddressRange {
+    fn from(network: IpNet) -> Self {
+        Self { first: network.network(), last: network.broadcast() }
+    }
+}
+
 impl fmt::Display for AddressRange {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { first, last } = self;
@@ -26,14 +33,26 @@ impl fmt::Display for AddressRange {
 
 /// Returns the parts of a block that its exceptions leave.
 pub(super) fn of_block(block: &Block) -> Vec<AddressRange> {
-    let holes = block.except.iter().map(|net| AddressRange { first: net.network(), last: net.broadcast() });
+    subtract(block.cidr.into(), &block.except)
+}
+
+/// Returns the addresses of both families that are in none of `holes`.
+pub(super) fn complement(holes: &[IpNet]) -> Vec<AddressRange> {
+    let families = [IpNet::V4(ipnet::Ipv4Net::default()), IpNet::V6(ipnet::Ipv6Net::default())];
+    families.into_iter().flat_map(|family| subtract(family.into(), holes)).collect()
+}
+
+/// Returns the parts of `range` that `holes` leave.
+pub(super) fn subtract(range: AddressRange, holes: &[IpNet]) -> Vec<AddressRange> {
+    let holes = holes.iter().copied().map(AddressRange::from);
+    let overlapping = holes.filter(|hole| hole.first <= range.last && range.first <= hole.last);
     let mut ranges = Vec::new();
-    let mut start = Some(block.cidr.network());
-    for hole in merge(holes.collect()) {
+    let mut start = Some(range.first);
+    for hole in merge(overlapping.collect()) {
         ranges.extend(between(start, offset(hole.first, -1)));
         start = offset(hole.last, 1);
     }
-    ranges.extend(between(start, Some(block.cidr.broadcast())));
+    ranges.extend(between(start, Some(range.last)));
     ranges
 }
 

@@ -29,10 +29,12 @@ pub(in crate::policy) enum Key {
 pub(in crate::policy) enum Role {
     /// An isolated destination. Its chain accepts the allowed clients, and denies the others.
     Ingress,
-    /// An isolated destination that the other nodes know, so that they judge their own connections to it.
+    /// An isolated destination as other nodes see it. Its chain accepts those whose judgement counts for it.
     Judged,
-    /// A client on another node that does so.
+    /// A client on another node that judges its own connections.
     Peer,
+    /// One of those whose node cannot stamp them.
+    Unstamped,
     /// A local client that is isolated for egress.
     Restricted,
     /// One of those whose denials are only recorded.
@@ -81,6 +83,9 @@ pub(in crate::policy) enum Rule {
     AcceptDestinations(Vec<AddressRange>),
     /// Tries another chain, for these destination ports or for all.
     Jump(Option<Ports>, ChainId),
+    JumpForSources(Vec<AddressRange>, ChainId),
+    /// Marks the packet as allowed for the destination's node. A denial takes that back.
+    Stamp,
     DenyIngress {
         is_audited: bool,
     },
@@ -153,12 +158,14 @@ impl Ruleset {
         self.candidates.push(id);
     }
 
-    /// Replaces the rules of a chain. Neither the old nor the new ones may jump.
+    /// Replaces the rules of a chain.
     pub fn rewrite_chain(&mut self, id: ChainId, rules: Vec<Rule>) {
-        if let Some(chain) = self.chains.get_mut(&id).filter(|chain| chain.rules != rules) {
-            chain.rules = rules;
-            self.rewritten_chains.insert(id);
-        }
+        let Some(chain) = self.chains.get_mut(&id).filter(|chain| chain.rules != rules) else { return };
+        let targets: Vec<ChainId> = jumps(&rules).collect();
+        let old = std::mem::replace(&mut chain.rules, rules);
+        targets.into_iter().for_each(|target| self.retain(target));
+        jumps(&old).for_each(|target| self.release(target));
+        self.rewritten_chains.insert(id);
     }
 
     /// Makes an element lead to `chain`, or removes it.
@@ -238,7 +245,7 @@ impl Ruleset {
 
 fn jumps(rules: &[Rule]) -> impl Iterator<Item = ChainId> {
     rules.iter().filter_map(|rule| match rule {
-        Rule::Jump(_, target) => Some(*target),
+        Rule::Jump(_, target) | Rule::JumpForSources(_, target) => Some(*target),
         _ => None,
     })
 }

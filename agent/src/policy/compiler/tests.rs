@@ -221,6 +221,27 @@ impl Cluster {
         ends
     }
 
+    /// Returns the first allowed connection from n2 whose stamp a local pod would not honour.
+    fn find_ignored_stamp(&self, kernel: &Kernel) -> Option<String> {
+        let ends = self.ends(true);
+        let on = |node| ends.iter().filter(move |end| end.0.is_some_and(|pod| pod.node == node));
+        for (client, server) in on("n2").flat_map(|client| on("n1").map(move |server| (client, server))) {
+            for port in server.0?.ports.iter().filter(|port| self.allows(client, server, port)) {
+                let packet = Packet {
+                    user: None,
+                    source: client.1[0],
+                    destination: *server.1.last()?,
+                    protocol: Protocol::from_kubernetes(&port.protocol).unwrap(),
+                    port: u16::try_from(if port.host_port == 0 { port.port } else { port.host_port }).unwrap(),
+                };
+                if !kernel.honours_stamp(&packet) && !kernel.passes(&packet) {
+                    return Some(format!("stamp ignored: {client:?}, {server:?}, {port:?}, {:?}", self.policies));
+                }
+            }
+        }
+        None
+    }
+
     /// Returns the first connection that the kernel decides otherwise.
     fn find_difference(&self, kernel: &Kernel, is_ipv4: bool) -> Option<String> {
         let ends = self.ends(is_ipv4);
@@ -278,6 +299,11 @@ impl Kernel {
         changes.removed_chains.iter().for_each(|id| assert!(self.chains.remove(id).is_some()));
     }
 
+    fn honours_stamp(&self, packet: &Packet) -> bool {
+        let keys = [Key::Address(packet.destination), Key::Port(packet.destination, packet.protocol, packet.port)];
+        keys.iter().find_map(|key| self.run((*self.elements.get(&(Role::Judged, *key))?)?, packet)) == Some(true)
+    }
+
     fn passes(&self, packet: &Packet) -> bool {
         let clients = Vec::from_iter(packet.user.map(Key::User).into_iter().chain([Key::Address(packet.source)]));
         let destinations =
@@ -300,6 +326,8 @@ impl Kernel {
             Rule::AcceptSources(ranges) => has(ranges, &packet.source),
             Rule::AcceptDestinations(ranges) => has(ranges, &packet.destination),
             Rule::Jump(ports, next) => ports.is_none_or(has_port).then(|| self.run(*next, packet))?,
+            Rule::JumpForSources(ranges, next) => has(ranges, &packet.source).and_then(|_| self.run(*next, packet)),
+            Rule::Stamp => None,
             Rule::DenyIngress { .. } | Rule::DenyEgress => Some(false),
         })
     }
@@ -317,7 +345,8 @@ fn check(seed: u64, spoil: fn(&mut Changes)) -> Option<String> {
         let mut changes = compiler.compile();
         spoil(&mut changes);
         kernel.apply(changes);
-        if let Some(difference) = cluster.find_difference(&kernel, rng.random_bool(0.7)) {
+        let difference = cluster.find_difference(&kernel, rng.random_bool(0.7));
+        if let Some(difference) = difference.or_else(|| cluster.find_ignored_stamp(&kernel)) {
             return Some(format!("seed {seed}, step {step}: {difference}"));
         }
     }
@@ -387,16 +416,74 @@ fn change_of_a_pod_touches_only_the_policies_about_it() {
     assert_eq!(compiler.compile().rewritten_chains.len(), 1);
 }
 
-#[test]
-fn other_nodes_are_trusted_only_once_they_know_the_pod() {
-    let mut compiler = new_compiler();
-    let pod = random_pod(2, &mut StdRng::seed_from_u64(1));
-    let key = Key::Address(pod.addresses[0].parse().unwrap());
-    compiler.apply(policy_change(NamespacedName::new("one", "deny"), Some(&json!({"policyTypes": ["Ingress"]}))));
-    compiler.apply(Change::Pod(pod.id().into(), Some(pod.clone().into())));
-    for (owner, judged) in [("one/former/n1".to_owned(), vec![]), (pod.id(), vec![key])] {
-        compiler.set_announced([(owner.into(), key)].into());
-        compiler.compile();
-        assert_eq!(Vec::from_iter(compiler.ruleset.keys(Role::Judged)), judged);
+fn pod_at(name: &str, node: &str, ip: &str) -> Change {
+    let mut pod = PolicyPod { namespace: "one".into(), name: name.into(), node: node.into(), ..Default::default() };
+    pod.set_placement(PodPlacement::OnNode);
+    (pod.labels, pod.addresses) = ([("k".into(), name.into())].into(), vec![ip.into()]);
+    Change::Pod(pod.id().into(), Some(pod.into()))
+}
+
+/// Returns the rules when all pods admit only these `ingress` entries.
+fn kernel_with(ingress: Vec<Value>, changes: impl IntoIterator<Item = Change>) -> Kernel {
+    let (mut compiler, mut kernel) = (new_compiler(), Kernel::default());
+    let spec = json!({"policyTypes": ["Ingress"], "ingress": Value::from(ingress)});
+    compiler.apply(policy_change(NamespacedName::new("one", "all"), Some(&spec)));
+    for change in changes {
+        compiler.apply(change);
+        kernel.apply(compiler.compile());
     }
+    kernel
+}
+
+fn from_block(cidr: &str) -> Value {
+    json!({"from": [{"ipBlock": {"cidr": cidr}}]})
+}
+
+fn packet(source: &str, destination: &str) -> Packet {
+    let [source, destination] = [source, destination].map(|text| text.parse().unwrap());
+    Packet { user: None, source, destination, protocol: Protocol::Tcp, port: 80 }
+}
+
+#[test]
+fn stamp_counts_only_from_a_node_that_may_have_an_allowed_client() {
+    let from_app =
+        |name, port| json!({"from": [{"podSelector": {"matchLabels": {"k": name}}}], "ports": [{"port": port}]});
+    for (rule, expected) in [
+        (from_app("api", 80), true),
+        (from_app("api", 81), false),
+        (from_app("db", 80), false),
+        (from_block("10.0.0.1/32"), false),
+        (from_block("10.0.0.2/32"), true),
+        (from_block("192.0.2.0/24"), true),
+    ] {
+        let kernel =
+            kernel_with(vec![rule.clone()], [pod_at("db", "n1", "10.244.0.2"), pod_at("api", "n2", "10.244.1.2")]);
+        assert_eq!(kernel.honours_stamp(&packet("10.0.0.2", "10.244.0.2")), expected, "{rule}");
+    }
+}
+
+#[test]
+fn another_node_sees_a_masqueraded_container_at_this_node() {
+    let bridges = Bridges { masqueraded: vec!["172.17.0.0/16".parse().unwrap()], ..Bridges::default() };
+    for padding in [0, 20] {
+        for (cidr, expected) in [("172.16.0.0/12", [false, true]), ("10.0.0.1/32", [true, false])] {
+            let mut rules = Vec::from_iter((0..padding).map(|number| from_block(&format!("100.64.{number}.0/25"))));
+            rules.push(from_block(cidr));
+            let kernel = kernel_with(rules, [pod_at("db", "n2", "10.244.1.2"), Change::Bridges(bridges.clone())]);
+            let passes = ["172.17.0.5", "172.30.0.5"].map(|source| kernel.passes(&packet(source, "10.244.1.2")));
+            assert_eq!(passes, expected, "{cidr}, {padding}");
+        }
+    }
+}
+
+#[test]
+fn long_list_is_kept_once() {
+    let rules = (0..100).map(|number| from_block(&format!("100.64.{number}.0/25"))).collect();
+    let pods =
+        (1..20).map(|number| pod_at(&format!("p{number}"), ["n1", "n2"][number % 2], &format!("10.244.0.{number}")));
+    let kernel = kernel_with(rules, pods);
+    assert_eq!(format!("{:?}", kernel.chains).matches("100.64.7.0").count(), 1);
+    assert!(
+        kernel.passes(&packet("100.64.7.1", "10.244.0.2")) && !kernel.passes(&packet("100.64.7.200", "10.244.0.2"))
+    );
 }

@@ -4,6 +4,7 @@
 
 use super::networks::{EngineNetworks, NameSettings};
 use crate::workload::container::PortBinding;
+use crate::workload::desired::Workload;
 use fairlead_proto::model::workload::Source;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -54,7 +55,7 @@ pub(crate) struct Hold {
 }
 
 /// The workloads behind one socket.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Inventory {
     /// The latest request that was made before the last scan or failure.
     pub request: u64,
@@ -72,7 +73,7 @@ pub(crate) struct Inventory {
 }
 
 /// How a container with a process, labelled or not, is connected.
-#[derive(Clone, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct RunningContainer {
     pub run: String,
     pub is_labelled: bool,
@@ -81,6 +82,8 @@ pub(crate) struct RunningContainer {
     pub published: Vec<PortBinding>,
     /// The host's user as which it connects, if it has the host's network and that user is known. Otherwise empty.
     pub host_user: String,
+    /// Its engine and its workload, if that gets no Pod object because other hosts could not reach it.
+    pub unpublished: Option<(Source, Workload)>,
 }
 
 /// An engine's word that a container runs and has an address.

@@ -154,7 +154,7 @@ impl Tracker {
         Inventory {
             containers: self.listed(socket, now),
             claims: entries().flat_map(|entry| entry.claims(socket, &self.info)).collect(),
-            running: entries().filter_map(|entry| entry.running(&self.info)).collect(),
+            running: entries().filter_map(|entry| entry.running(socket, &self.info)).collect(),
             unconfirmed: pending.map(|entry| container::run_id(&entry.container)).collect(),
             names: entries().filter(|_| self.wants_names).map(|entry| entry.names.clone()).collect(),
             ..Inventory::default()
@@ -180,7 +180,11 @@ impl Tracker {
                 is_pending: entry.is_pending(),
             }
         };
-        self.entries.values().filter(|entry| entry.summary.is_workload()).map(list).collect()
+        let has_no_pod = |entry: &Entry| {
+            let is_known = !entry.is_pending() && container::has_process(&entry.container.status);
+            is_known && container::offers_no_port(&entry.container)
+        };
+        self.entries.values().filter(|entry| entry.summary.is_workload() && !has_no_pod(entry)).map(list).collect()
     }
 
     pub fn snapshot(&self, socket: &Socket, requests: &Requests, now: Instant) -> SourceSnapshot {
@@ -221,7 +225,7 @@ impl Entry {
         self.is_stale || self.is_in_flight || self.failure.is_some()
     }
 
-    fn running(&self, engine: &EngineInfo) -> Option<RunningContainer> {
+    fn running(&self, socket: &Socket, engine: &EngineInfo) -> Option<RunningContainer> {
         let known = &self.container;
         let host_user = match self.user.split(':').next().unwrap_or_default() {
             _ if !known.host_network || engine.is_rootless => "",
@@ -236,6 +240,9 @@ impl Entry {
             addresses: self.summary.all_addresses(engine),
             published: known.published.clone(),
             host_user: host_user.to_owned(),
+            unpublished: container::to_unpublished_workload(known, socket.origin(&known.name))
+                .filter(|_| self.is_inspected)
+                .map(|workload| (socket.source, workload)),
         })
     }
 
@@ -290,7 +297,7 @@ impl Entry {
             // Docker reports no ports for a container without a process, which is not a mistake in its labels.
             Some(Err(_)) if !container::has_process(&self.container.status) => return,
             unusable => {
-                if let Some(Err(message)) = unusable {
+                if let Some(Err(message)) = unusable.filter(|_| !container::offers_no_port(&container)) {
                     report(&message);
                 }
                 snapshot.unknown.insert(origin.clone());

@@ -38,6 +38,9 @@ pub fn evaluate_status(status: &PolicyStatus) -> Vec<Finding> {
             status.audited_namespaces.join(", ")
         )));
     }
+    findings.extend(evaluate_stamps(status));
+    let hint = "compare it with `fairlead get pods --show-labels`";
+    findings.extend(status.unmatched_selectors.iter().map(|selector| Finding::warn(&selector.message, hint)));
     let hint = "give each workload a user, a port or a container of its own, or do not rely on the policy for this pod";
     findings.extend(status.gaps.iter().map(|gap| Finding::warn(gap, hint)));
     if !status.restricted_users.is_empty() {
@@ -45,6 +48,24 @@ pub fn evaluate_status(status: &PolicyStatus) -> Vec<Finding> {
         findings.push(Finding::advice(format!("egress policies apply to every process of these users: {users}")));
     }
     findings.into_iter().map(|finding| finding.with_topic(topic::NETWORK_POLICIES)).collect()
+}
+
+fn evaluate_stamps(status: &PolicyStatus) -> Option<Finding> {
+    let nodes: Vec<String> = status.nodes.iter().filter(|node| node.unstamped).map(|node| node.name.clone()).collect();
+    let text = format!(
+        "these nodes cannot show that their rules have allowed a connection, so denied ones can pass from or to them while \
+         a node lacks current rules: {}",
+        join_some(&nodes)
+    );
+    let hint = "upgrade their agents and all servers; an agent in an unprivileged container may never be able to";
+    let matters = status.mode() == PolicyMode::Enforce && status.policies > 0;
+    (matters && !nodes.is_empty()).then(|| Finding::warn(text, hint))
+}
+
+/// Names the selectors of a namespace's policies that match no pod. They may be meant for another Service.
+pub fn evaluate_selectors(status: &PolicyStatus, namespace: &str) -> Vec<Finding> {
+    let in_namespace = status.unmatched_selectors.iter().filter(|selector| selector.namespace == namespace);
+    in_namespace.take(MAX_NAMED).map(|selector| Finding::note(&selector.message)).collect()
 }
 
 /// Says whether `client` may connect. Targets with the same reasons share a finding.
@@ -133,7 +154,8 @@ mod tests {
     #[test]
     fn node_without_rules_fails_only_where_isolation_is_expected() {
         let levels = |mode: PolicyMode, policies, problem: &str| {
-            let nodes = vec![PolicyNodeStatus { name: "n1".into(), live: true, problem: problem.into() }];
+            let nodes =
+                vec![PolicyNodeStatus { name: "n1".into(), live: true, problem: problem.into(), unstamped: false }];
             let status = PolicyStatus { mode: mode.into(), policies, nodes, ..PolicyStatus::default() };
             evaluate_status(&status).iter().map(|finding| finding.level).collect::<Vec<_>>()
         };

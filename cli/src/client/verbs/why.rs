@@ -91,8 +91,20 @@ async fn diagnose(session: &Session, mut facts: ServiceFacts) -> Result<(Service
     Ok((facts, diagnosis))
 }
 
-/// Says whether `client` may reach the endpoints or, without a client, whose connections were dropped lately.
 async fn examine_policies(
+    session: &Session,
+    facts: &ServiceFacts,
+    client: Option<&str>,
+) -> Result<Vec<Finding>, Failure> {
+    if facts.endpoints.is_none() {
+        return Ok(Vec::new());
+    }
+    let (findings, status) = tokio::join!(examine_access(session, facts, client), session.servers.policy_status());
+    Ok([findings?, policy::evaluate_selectors(&status.unwrap_or_default(), &facts.namespace)].concat())
+}
+
+/// Says whether `client` may reach the endpoints or, without a client, whose connections were dropped lately.
+async fn examine_access(
     session: &Session,
     facts: &ServiceFacts,
     client: Option<&str>,

@@ -10,9 +10,12 @@ use crate::model::host::{MAX_TEXT, single_line};
 use crate::model::names::is_dns1123_subdomain;
 use crate::v1::{Denial, DenialReport, ObjectMeta, PolicyMode, PolicyPod, PolicyReport};
 use prost::Message as _;
+use std::net::Ipv6Addr;
 
 /// Maximum size of the workloads in a report.
 const MAX_REPORT_BYTES: usize = 256 * 1024;
+/// Maximum number of temporary addresses in a report.
+const MAX_TEMPORARY_ADDRESSES: usize = 32;
 /// Maximum number of denials in a report.
 const MAX_DENIALS: usize = 1_000;
 
@@ -93,7 +96,9 @@ pub(super) fn normalize(report: &PolicyReport) -> PolicyReport {
             problem = format!("its pods have too many ports and labels, so other nodes do not know the pod {name}");
         }
     }
-    PolicyReport { active: report.active, workloads, problem }
+    let valid_addresses = report.temporary_addresses.iter().filter(|text| text.parse::<Ipv6Addr>().is_ok());
+    let temporary_addresses = valid_addresses.take(MAX_TEMPORARY_ADDRESSES).cloned().collect();
+    PolicyReport { active: report.active, stamps: report.stamps, workloads, problem, temporary_addresses }
 }
 
 #[cfg(test)]

@@ -6,6 +6,7 @@ use crate::v1::{PodPlacement, PolicyNamespace, PolicyPod, PolicySource};
 use ipnet::IpNet;
 use serde_json::Value;
 use std::collections::BTreeMap;
+use std::fmt;
 use std::ops::RangeInclusive;
 
 /// The direction of a connection, seen from the pod that a policy selects.
@@ -26,7 +27,7 @@ pub struct Policy {
     rules: BTreeMap<Direction, Vec<Rule>>,
 }
 
-/// One entry of `ingress` or `egress`.
+/// One entry of `ingress` or `egress`, or several that have only blocks and the same ports.
 #[derive(Clone, Debug)]
 pub struct Rule {
     namespace: String,
@@ -81,8 +82,7 @@ impl Policy {
                 Some("Egress") => (Direction::Egress, "egress", "to"),
                 _ => (Direction::Ingress, "ingress", "from"),
             };
-            let parse = |rule: &Value| Rule::parse(&source.namespace, items(&rule[peers]), items(&rule["ports"]));
-            rules.entry(direction).or_insert_with(|| items(&spec[list]).iter().map(parse).collect());
+            rules.entry(direction).or_insert_with(|| parse_rules(&source.namespace, items(&spec[list]), peers));
         }
         Self { namespace: source.namespace.clone(), pods: LabelSelector::from_json(&spec["podSelector"]), rules }
     }
@@ -103,6 +103,83 @@ impl Policy {
     #[must_use]
     pub fn rules(&self, direction: Direction) -> &[Rule] {
         self.rules.get(&direction).map(Vec::as_slice).unwrap_or_default()
+    }
+
+    /// Describes each selector that matches none of `pods`. With `namespaces`, that includes those for other namespaces.
+    #[must_use]
+    pub fn unmatched_selectors(
+        &self,
+        pods: &[PolicyPod],
+        namespaces: Option<&BTreeMap<String, PolicyNamespace>>,
+    ) -> Vec<String> {
+        let is_selected = |pod: &PolicyPod| pod.namespace == self.namespace && self.pods.matches(&pod.labels);
+        if !pods.iter().any(is_selected) {
+            // A policy for a whole namespace is meant to be there before its pods.
+            let is_specific = self.pods != LabelSelector::default();
+            return Vec::from_iter(is_specific.then(|| format!("isolates nothing: no pod matches {}", self.pods)));
+        }
+        // Charts allow this peer for DNS, which needs no rule here.
+        let cluster_dns = LabelSelector::parse("k8s-app=kube-dns").unwrap_or_default().to_string();
+        let no_namespaces = BTreeMap::new();
+        let known = namespaces.unwrap_or(&no_namespaces);
+        let mut unmatched = Vec::new();
+        for (direction, rules) in &self.rules {
+            for peer in rules.iter().flat_map(|rule| &rule.pod_peers) {
+                let is_skipped =
+                    (peer.namespaces.is_some() && namespaces.is_none()) || peer.pods.to_string() == cluster_dns;
+                if !is_skipped && !pods.iter().any(|pod| peer.matches(pod, &self.namespace, known)) {
+                    let side = if *direction == Direction::Ingress { "from" } else { "to" };
+                    unmatched.push(format!("allows connections {side} {peer}, but no pod matches that"));
+                }
+            }
+        }
+        unmatched.sort();
+        unmatched.dedup();
+        unmatched
+    }
+}
+
+/// Joins the entries that differ only in their blocks, so that a long list costs the same however it is written.
+fn parse_rules(namespace: &str, entries: &[Value], peers_field: &str) -> Vec<Rule> {
+    let mut rules: Vec<Rule> = Vec::new();
+    let mut index_by_ports = BTreeMap::new();
+    for entry in entries {
+        let rule = Rule::parse(namespace, items(&entry[peers_field]), items(&entry["ports"]));
+        let mut index = rules.len();
+        if rule.has_peers && rule.pod_peers.is_empty() {
+            index = *index_by_ports.entry(entry["ports"].to_string()).or_insert(index);
+        }
+        match rules.get_mut(index) {
+            Some(earlier) => earlier.blocks.extend(rule.blocks),
+            None => rules.push(rule),
+        }
+    }
+    rules
+}
+
+impl PodPeer {
+    fn matches(&self, pod: &PolicyPod, own_namespace: &str, namespaces: &BTreeMap<String, PolicyNamespace>) -> bool {
+        let is_in_own_namespace = pod.namespace == own_namespace;
+        // Such a pod can claim any address, so it would let an editor widen the policies of other namespaces.
+        if pod.placement() == PodPlacement::Unregistered && !is_in_own_namespace {
+            return false;
+        }
+        let matches_namespace = match &self.namespaces {
+            None => is_in_own_namespace,
+            Some(selector) => namespaces.get(&pod.namespace).is_some_and(|it| selector.matches(&it.labels)),
+        };
+        matches_namespace && self.pods.matches(&pod.labels)
+    }
+}
+
+impl fmt::Display for PodPeer {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let describe = |kind: &str, selector: &LabelSelector| match selector.to_string().as_str() {
+            "" => format!("all {kind}"),
+            requirements => format!("{kind} with {requirements}"),
+        };
+        write!(formatter, "{}", describe("pods", &self.pods))?;
+        self.namespaces.iter().try_for_each(|selector| write!(formatter, " in {}", describe("namespaces", selector)))
     }
 }
 
@@ -132,16 +209,7 @@ impl Rule {
     /// Returns whether one of the rule's selectors matches `pod`.
     #[must_use]
     pub fn names_pod(&self, pod: &PolicyPod, namespaces: &BTreeMap<String, PolicyNamespace>) -> bool {
-        let is_in_own_namespace = pod.namespace == self.namespace;
-        // Such a pod can claim any address, so it would let an editor widen the policies of other namespaces.
-        if pod.placement() == PodPlacement::Unregistered && !is_in_own_namespace {
-            return false;
-        }
-        let matches_namespace = |peer: &PodPeer| match &peer.namespaces {
-            None => is_in_own_namespace,
-            Some(selector) => namespaces.get(&pod.namespace).is_some_and(|it| selector.matches(&it.labels)),
-        };
-        self.pod_peers.iter().any(|peer| peer.pods.matches(&pod.labels) && matches_namespace(peer))
+        self.pod_peers.iter().any(|peer| peer.matches(pod, &self.namespace, namespaces))
     }
 
     /// Returns the rule's `ipBlock` peers.

@@ -165,7 +165,8 @@ impl ObjectsService {
         Ok((response, permit))
     }
 
-    /// Checks that `identity` may use the addresses and probe hosts that `put` adds to `live`.
+    /// Checks that `identity` may use the addresses and probe hosts that `put` adds to `live`, and that they are not too
+    /// many.
     fn check_addresses(&self, identity: &Identity, put: &Put, live: Option<&Object>) -> Result<(), AdmissionError> {
         let snapshot = self.consensus.local_snapshot();
         let may_cluster_wide = |verb| authz::authorize(&snapshot.state, identity, verb, "").is_ok();
@@ -174,6 +175,10 @@ impl ObjectsService {
             if !problems.is_empty() {
                 return Err(AdmissionError::Invalid(object.key(), problems));
             }
+        }
+        if let Some(object) = put.object.as_deref() {
+            let within_limit = crate::api::policy::check_range_limit(&snapshot.state, object);
+            within_limit.map_err(|problem| AdmissionError::Invalid(object.key(), vec![problem]))?;
         }
         let policy = ExternalAddressPolicy { ranges: &self.external_ips, balancers: may_cluster_wide(Verb::Write) };
         admission::check_external_addresses(put, live, policy)

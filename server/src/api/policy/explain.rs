@@ -174,7 +174,12 @@ impl Connection<'_> {
     }
 
     fn matches(&self, rule: &Rule, peer: &End<'_>, model: &Model) -> bool {
-        let addresses = || peer.addresses.iter().filter(|address| address.is_ipv4() == self.is_ipv4);
+        // A destination on another node sees a masqueraded container at its node's address.
+        let is_remote = |pod: &&&PolicyPod| self.destination.pods.iter().all(|other| other.node != pod.node);
+        let remote_pods = peer.pods.iter().filter(is_remote);
+        let hidden: Vec<IpAddr> = remote_pods.flat_map(|pod| parse_all(&pod.bridge_addresses)).collect();
+        let is_seen = |address: &&IpAddr| address.is_ipv4() == self.is_ipv4 && !hidden.contains(address);
+        let addresses = || peer.addresses.iter().filter(is_seen);
         let has_peer = |network: &ipnet::IpNet| addresses().any(|address| network.contains(address));
         let matches_peer = rule.matches_everyone()
             || rule.blocks().iter().any(|block| has_peer(&block.cidr) && !block.except.iter().any(has_peer))

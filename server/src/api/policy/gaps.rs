@@ -4,10 +4,10 @@ use super::MayRead;
 use super::model::Model;
 use crate::machine::State;
 use crate::sync::policy_items::entries;
-use fairlead_proto::model::Key;
 use fairlead_proto::model::policy::{Direction, Policy};
+use fairlead_proto::model::{Key, exposed};
 use fairlead_proto::v1::policy_entry::Kind as Entry;
-use fairlead_proto::v1::{Kind, Object, PodPlacement, PolicyPod};
+use fairlead_proto::v1::{Kind, Object, PodPlacement, PolicyPod, UnmatchedSelector};
 use std::collections::BTreeSet;
 
 /// Maximum length of each list in the status.
@@ -37,11 +37,31 @@ pub(in crate::api) fn write_warnings(state: &State, policy: &Object, may_read: M
         warnings.truncate(MAX_WARNINGS);
         warnings.push("more pods are affected; `fairlead policy status` lists them".to_owned());
     }
+    if !unmatched_selectors(&model, may_read).is_empty() {
+        // The Pod objects of other namespaces were left out so far, and may have other labels than their workloads.
+        let cluster = Model::of_kinds(state, &[Kind::Namespace, Kind::Node, Kind::Pod]);
+        let unmatched = unmatched_selectors(&Model { policies: model.policies.clone(), ..cluster }, may_read);
+        warnings.extend(unmatched.into_iter().take(MAX_WARNINGS).map(|selector| selector.message));
+    }
     if model.is_audited(namespace) {
         let audit = "this NetworkPolicy blocks nothing in audit mode; `fairlead policy denials` lists what it would";
         warnings.push(audit.to_owned());
     }
     warnings
+}
+
+/// Returns the selectors that match no pod, which is what a misspelled label looks like.
+pub(super) fn unmatched_selectors(model: &Model, may_read: MayRead<'_>) -> Vec<UnmatchedSelector> {
+    // The result for a `namespaceSelector` would tell what runs in other namespaces.
+    let namespaces = Some(&model.namespaces).filter(|all| all.keys().all(|name| may_read(name)));
+    let readable = model.policies.iter().filter(|(name, _)| may_read(&name.namespace));
+    let unmatched = readable.flat_map(|(name, policy)| {
+        policy.unmatched_selectors(&model.pods, namespaces).into_iter().map(move |problem| UnmatchedSelector {
+            namespace: name.namespace.clone(),
+            message: format!("NetworkPolicy {name} {problem}"),
+        })
+    });
+    unmatched.take(MAX_LISTED).collect()
 }
 
 /// Describes the gaps of `policies`.
@@ -71,6 +91,9 @@ fn gaps_of(pod: &PolicyPod, model: &Model, policies: &[&Policy]) -> Vec<String> 
     if !pod.ingress_gap.is_empty() && is_selected(Direction::Ingress) {
         gaps.push(format!("is not fully isolated: {}", pod.ingress_gap));
     }
+    if let Some(name) = missing_app_label(pod, policies) {
+        gaps.push(format!("lacks the label that a policy selects: repeat `expose` with `--pod-labels app={name}`"));
+    }
     let mut ingress_rules = policies.iter().flat_map(|policy| policy.rules(Direction::Ingress));
     if !pod.client_gap.is_empty()
         && (is_selected(Direction::Egress) || ingress_rules.any(|rule| rule.names_pod(pod, &model.namespaces)))
@@ -78,6 +101,16 @@ fn gaps_of(pod: &PolicyPod, model: &Model, policies: &[&Policy]) -> Vec<String> 
         gaps.push(format!("cannot be told from its neighbours as a client: {}", pod.client_gap));
     }
     gaps
+}
+
+/// An exposure of 0.4.0 has no `app` label, so a policy may select only the replicas that were exposed later.
+fn missing_app_label<'a>(pod: &'a PolicyPod, policies: &[&Policy]) -> Option<&'a String> {
+    let name = pod.labels.get(exposed::LABEL).filter(|_| !pod.labels.contains_key("app"))?;
+    let mut labelled = pod.clone();
+    labelled.labels.insert("app".to_owned(), name.clone());
+    let is_missed =
+        |direction| policies.iter().any(|it| it.selects(&labelled, direction) && !it.selects(pod, direction));
+    (is_missed(Direction::Ingress) || is_missed(Direction::Egress)).then_some(name)
 }
 
 /// Lists the users of the pods that `policies` select for egress.

@@ -3,11 +3,13 @@
 mod denials;
 mod explain;
 mod gaps;
+mod limit;
 mod model;
 #[cfg(test)]
 mod tests;
 
 pub(super) use gaps::write_warnings;
+pub(super) use limit::check_range_limit;
 
 use crate::api::authz::{self, Verb, readable_namespaces};
 use crate::api::cluster::ClusterService;
@@ -138,6 +140,7 @@ fn describe(state: &State, may_read: MayRead<'_>) -> PolicyStatus {
         gaps: gaps::find(&model, &policies, may_read),
         restricted_users: gaps::restricted_users(&model, &policies),
         revision: state.revision(),
+        unmatched_selectors: if is_on { gaps::unmatched_selectors(&model, may_read) } else { Vec::new() },
     }
 }
 
@@ -145,12 +148,14 @@ fn describe(state: &State, may_read: MayRead<'_>) -> PolicyStatus {
 fn describe_node(state: &State, node: &Node) -> Option<PolicyNodeStatus> {
     let name = node.metadata.as_ref()?.name.clone();
     let live = !state.lease(&name)?.expired;
-    let problem = match host::stored_report(node).policy {
+    let report = host::stored_report(node).policy;
+    let unstamped = report.as_ref().is_some_and(|report| report.active && !report.stamps);
+    let problem = match report {
         None => "its agent is too old to apply them, or in dry-run mode".to_owned(),
         Some(report) if !report.problem.is_empty() => report.problem,
         Some(_) if !live => AGENT_IS_AWAY.to_owned(),
         Some(report) if !report.active => "its agent has not started to apply them".to_owned(),
         Some(_) => String::new(),
     };
-    Some(PolicyNodeStatus { name, live, problem })
+    Some(PolicyNodeStatus { name, live, problem, unstamped })
 }

@@ -84,3 +84,18 @@ fn callers_that_the_user_may_not_read_become_one() {
     let hidden = Denial { caller: Some(ConnectionEnd::default()), attempts: 4, ..from("", 3) };
     assert_eq!(denials::add_up(both, &|_| false), [hidden]);
 }
+
+#[test]
+fn selectors_without_a_pod_are_named() {
+    let messages_without = |app: &str| {
+        let mut model = shop();
+        model.pods.retain(|pod| pod.labels["app"] != app);
+        Vec::from_iter(gaps::unmatched_selectors(&model, &|_| true).into_iter().map(|it| it.message)).concat()
+    };
+    assert_eq!(messages_without("other"), "");
+    assert_eq!(messages_without("db"), "NetworkPolicy shop/db isolates nothing: no pod matches app=db");
+    assert_eq!(
+        messages_without("api"),
+        "NetworkPolicy shop/db allows connections from pods with app=api, but no pod matches that"
+    );
+}

@@ -12,6 +12,8 @@ use std::net::{IpAddr, SocketAddr};
 
 /// A smaller share of failures is no warning. A busy Service loses a few connections whenever an endpoint stops.
 const MIN_FAILURE_SHARE: f64 = 0.01;
+/// With this share of denied attempts, the denied clients are hardly just strangers.
+const MIN_LOCKOUT_SHARE: f64 = 0.9;
 /// An endpoint that should have had this many connections has not missed them all by chance.
 const MIN_EXPECTED_CONNECTIONS: u64 = 15;
 
@@ -29,11 +31,22 @@ pub fn check_clients(facts: &ServiceFacts) -> Vec<Finding> {
     };
     let details = [summary.details.clone(), describe_uncounted(report)].concat();
     let mut findings = vec![summary.with_details(details)];
+    findings.extend(check_lockout(&total));
     // The nodes that are missing may be the ones that use an endpoint.
     if report.uncounted_nodes.is_empty() && !report.truncated {
         findings.extend(check_idle_endpoints(facts, report, total.connections));
     }
     findings
+}
+
+/// Warns if NetworkPolicies have denied nearly all attempts of the last minute.
+#[must_use]
+pub fn check_lockout(total: &TrafficFigures) -> Option<Finding> {
+    let attempts = total.connections + total.denied;
+    (share(total.denied, attempts) >= MIN_LOCKOUT_SHARE).then(|| {
+        let text = format!("NetworkPolicies denied {} of {attempts} connections in the last minute", total.denied);
+        Finding::warn(text, "fairlead policy denials")
+    })
 }
 
 /// Returns whether enough connections have failed for a warning.

@@ -55,6 +55,8 @@ pub struct Model {
     pub details: Details,
     /// The connections to the Service of each open page. Unlike the details, they outlast a change of server.
     pub traffic: BTreeMap<Page, ServiceTraffic>,
+    /// The last minute's connections by namespace and Service, while a page lists Services.
+    pub totals: BTreeMap<String, BTreeMap<String, fairlead_proto::v1::TrafficFigures>>,
 }
 
 /// The results of queries that cannot be watched. Each is absent while no page needs it, and after it has failed.

@@ -6,11 +6,12 @@ use crate::client::diagnosis::check::{Section, addresses};
 use crate::client::diagnosis::findings::{Finding, Level};
 use crate::client::diagnosis::health::{Health, first_problem};
 use crate::client::diagnosis::paths::{is_testable, service_path};
-use crate::client::diagnosis::why::clients::check_clients;
+use crate::client::diagnosis::why::clients::{check_clients, check_lockout};
 use crate::client::diagnosis::why::nodes::outage;
 use crate::client::diagnosis::why::{ServiceFacts, check_backends, check_dataplanes, check_traffic, diagnose_service};
+use crate::client::traffic::total;
 use crate::client::ui::route::Page;
-use fairlead_proto::v1::Service;
+use fairlead_proto::v1::{Service, TrafficFigures};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
@@ -26,6 +27,8 @@ pub struct ServiceRow<'a> {
     pub health: Health,
     /// The problem is not one that all Services have because of a node.
     pub has_own_problem: bool,
+    /// Its connections in the last minute, if it had any.
+    pub figures: Option<TrafficFigures>,
     /// The findings on the nodes.
     node_findings: Rc<[Finding]>,
     /// The first failure of its test connections, unless something else is worse.
@@ -93,6 +96,10 @@ impl Model {
             }
             // These are about the last minute, so they do not change the Service's present health.
             findings.extend(check_clients(&facts));
+            // No test connection shows this, because they pass every policy.
+            if facts.clients.as_deref().is_some_and(|report| check_lockout(&total(report)).is_some()) {
+                health = health.min(Health::Degraded);
+            }
         }
         let resolution = self.details.resolutions.get(&Page::service(namespace, name));
         let resolution = resolution.filter(|it| it.agents == self.responding_agents()).map(|it| &it.findings);
@@ -141,7 +148,12 @@ impl Model {
                     true => checks.evaluate(is_named.then_some((namespace, name)), entry.summary.revision),
                     false => (Health::Unchecked, Rc::default()),
                 };
-                let (traffic_health, failure) = self.rate_in_sample(&entry.service, is_passed_sample);
+                let (mut traffic_health, mut failure) = self.rate_in_sample(&entry.service, is_passed_sample);
+                let figures = self.totals.get(namespace).and_then(|totals| totals.get(name)).copied();
+                if let Some(lockout) = figures.as_ref().and_then(check_lockout) {
+                    traffic_health = traffic_health.min(Health::Degraded);
+                    failure.get_or_insert(lockout);
+                }
                 let health = entry.summary.health.min(node_health).min(traffic_health);
                 let traffic_failure =
                     failure.filter(|_| traffic_health < entry.summary.health && traffic_health == health);
@@ -154,6 +166,7 @@ impl Model {
                     entry,
                     health,
                     has_own_problem,
+                    figures,
                     node_findings,
                     traffic_failure,
                 });

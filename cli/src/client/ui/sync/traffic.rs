@@ -1,4 +1,4 @@
-//! Asks for the connections to the Service of each open page.
+//! Asks for the connections to the Services of each open page.
 
 use super::Link;
 use crate::client::traffic::total;
@@ -15,6 +15,8 @@ use tokio::time::Instant;
 
 /// The time between two points of a plot.
 const INTERVAL: Duration = Duration::from_secs(2);
+/// The time between two updates of a list of Services.
+const LIST_INTERVAL: Duration = Duration::from_secs(5);
 /// A plot outlasts its page by this long. A browser closes the stream of a page while its tab is hidden.
 const RETENTION: Duration = Duration::from_secs(600);
 /// A page lists the denials of the last hour.
@@ -27,6 +29,30 @@ const MAX_CONCURRENT: usize = 4;
 impl Link<'_> {
     /// Keeps the model's traffic current for the open pages.
     pub(super) async fn poll_traffic(&self) -> Infallible {
+        tokio::join!(self.poll_service_figures(), self.poll_totals()).0
+    }
+
+    async fn poll_totals(&self) -> Infallible {
+        loop {
+            if !self.shared.open_pages().iter().any(|page| matches!(page, Page::Overview | Page::Services)) {
+                self.shared.model().totals.clear();
+                self.idle().await;
+                continue;
+            }
+            let request = GetTrafficRequest { window_seconds: MAX_WINDOW_SECONDS, ..GetTrafficRequest::default() };
+            let report = self.server.traffic(request).await.unwrap_or_default();
+            self.shared.update(|model| {
+                model.totals.clear();
+                for port in report.ports {
+                    let total = model.totals.entry(port.namespace).or_default().entry(port.service).or_default();
+                    total.include(&port.figures.unwrap_or_default());
+                }
+            });
+            tokio::time::sleep(LIST_INTERVAL).await;
+        }
+    }
+
+    async fn poll_service_figures(&self) -> Infallible {
         let retained = self.shared.model().traffic.keys().cloned().collect::<Vec<_>>();
         let mut asked_at: BTreeMap<Page, Instant> = retained.into_iter().map(|page| (page, Instant::now())).collect();
         loop {

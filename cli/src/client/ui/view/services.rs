@@ -40,7 +40,8 @@ pub fn render(context: &Context<'_>) -> Markup {
     let matching: Vec<&ServiceRow> = all.iter().filter(is_match).collect();
     let (shown, pager) = context.paginate(&matching);
     let nodes = context.model.node_facts();
-    let columns = ["State", "Service", "Namespace", "Type", "Address", "Ports", "Ready", "Programmed", "Problem"];
+    let columns =
+        ["State", "Service", "Namespace", "Type", "Address", "Ports", "Ready", "Programmed", "Conn/s", "Problem"];
     html! {
         h1 { "Services" }
         (context.search_form("Search by name, address or label", &filters(context)))
@@ -122,11 +123,15 @@ fn row(context: &Context<'_>, service: &ServiceRow, nodes: &ServiceFacts) -> Mar
                 td { (summary.ready) "/" (summary.total) }
                 td { (count_programmed(nodes, summary.revision)) "/" (count_nodes(nodes)) }
             }
+            @match service.figures {
+                Some(figures) => td .rate { (crate::client::traffic::format_rate(figures.connections_per_second)) },
+                None => td .rate { "–" },
+            }
             td .wide { @if let Some(problem) = &problem { p .text { (problem.text) } } }
         }
         @if let Some(detail) = problem.as_ref().and_then(|problem| problem.details.first()) {
             tr .cause id={ "cause-" (service.namespace) "/" (service.name) } {
-                td {} td .wide.muted colspan="8" { p { (detail) } }
+                td {} td .wide.muted colspan="9" { p { (detail) } }
             }
         }
     }

@@ -25,7 +25,7 @@ pub struct HostArgs {
 pub struct RestoreArgs {
     #[command(flatten)]
     host: HostArgs,
-    /// Do nothing if the rules were lifted; fairlead-policy.service uses this at boot
+    /// Leave lifted rules lifted; fairlead-policy.service uses this at boot
     #[arg(long)]
     unless_lifted: bool,
 }
@@ -57,7 +57,9 @@ impl HostArgs {
 pub(super) fn lift(args: &HostArgs) -> Result<&'static str> {
     require_root()?;
     args.open()?.lift().context("cannot lift the rules")?;
-    Ok("this host has no policy rules until `fairlead policy restore`; other nodes still apply theirs\n")
+    Ok("no policy drops anything on this host until `fairlead policy restore`\n\
+        Other nodes still apply theirs. For a denied connection between two nodes, run this on both: the client's and the \
+        destination's.\n")
 }
 
 /// Returns what to tell the user.

@@ -51,13 +51,17 @@ async fn status(global: &GlobalOptions, output: TextOrJson) -> Result<(), Failur
     let (mode, findings) = (status.mode().name(), evaluate_status(&status));
     let text = || format!("mode: {mode}\n{}", findings.iter().map(|it| it.render(false)).collect::<String>());
     let json = || {
-        let nodes = status.nodes.iter().map(|it| json!({"name": it.name, "live": it.live, "problem": it.problem}));
+        let nodes = status
+            .nodes
+            .iter()
+            .map(|it| json!({"name": it.name, "live": it.live, "problem": it.problem, "unstamped": it.unstamped}));
         json!({
             "mode": mode,
             "auditedNamespaces": status.audited_namespaces,
             "policies": status.policies,
             "nodes": nodes.collect::<Vec<_>>(),
             "gaps": status.gaps,
+            "unmatchedSelectors": Vec::from_iter(status.unmatched_selectors.iter().map(|it| &it.message)),
             "restrictedUsers": status.restricted_users,
         })
     };

@@ -66,6 +66,9 @@ fn summary(request: &GetTrafficRequest, report: &TrafficReport) -> String {
         total.failures(),
         report.nodes
     );
+    if total.denied > 0 {
+        text += &format!("NetworkPolicies denied {} more; see `fairlead policy denials`.\n", total.denied);
+    }
     let mut warnings = describe_uncounted(report);
     if report.nodes == 0 {
         warnings.push("the cluster has no nodes; add one with `fairlead join`".to_owned());
@@ -109,12 +112,15 @@ fn table(columns: &[&str], rows: Vec<Row>, limit: usize) -> Option<String> {
         return None;
     }
     let hidden = rows.len().saturating_sub(limit);
-    let mut lines = vec![columns.iter().chain(&FIGURE_COLUMNS).map(ToString::to_string).collect()];
+    let has_denied = rows.iter().any(|(_, figures)| figures.is_some_and(|figures| figures.denied > 0));
+    let headings = columns.iter().chain(&FIGURE_COLUMNS).chain(has_denied.then_some(&"DENIED"));
+    let mut lines = vec![headings.map(ToString::to_string).collect()];
     for (mut cells, figures) in rows.into_iter().take(limit) {
         let figures = figures.unwrap_or_default();
         cells.push(format_rate(figures.connections_per_second));
         cells.extend([figures.connections, figures.refused, figures.unanswered].map(|count| count.to_string()));
         cells.push(format_share(failure_share(&figures)));
+        cells.extend(has_denied.then(|| figures.denied.to_string()));
         lines.push(cells);
     }
     let rest = if hidden == 0 { String::new() } else { format!("and {hidden} more; --limit 0 shows all\n") };
@@ -169,6 +175,7 @@ fn with_figures(mut entry: Value, figures: Option<TrafficFigures>) -> Value {
     entry["connections"] = figures.connections.into();
     entry["refused"] = figures.refused.into();
     entry["unanswered"] = figures.unanswered.into();
+    entry["denied"] = figures.denied.into();
     entry["connectionsPerSecond"] = figures.connections_per_second.into();
     entry["failuresPerSecond"] = figures.failures_per_second.into();
     entry

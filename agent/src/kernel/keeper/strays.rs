@@ -1,0 +1,51 @@
+//! Removes the tables of features that are off, when another program brings them back from a saved ruleset.
+
+use super::inventory::Inventory;
+use super::maintain::{Schedule, Status, maintain};
+use super::table::TableId;
+use super::table_keeper::nft;
+use super::table_reader::TableReader;
+use crate::last_error::LastError;
+use std::io;
+use std::path::PathBuf;
+use std::time::Duration;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+
+const SCHEDULE: Schedule = Schedule { check_interval: Duration::from_secs(1), retry_delay: Duration::from_secs(10) };
+
+#[derive(Default)]
+pub(super) struct Strays {
+    reader: TableReader,
+    /// The tables of the first look, with their handles. Their features decide about them once they know the view.
+    inherited: Option<Vec<(TableId, u64)>>,
+}
+
+impl Strays {
+    /// Removes each table that has appeared although no keeper wants it.
+    pub fn remove(&mut self, inventory: &Inventory) -> io::Result<()> {
+        // The lock keeps a keeper from installing a table between the listing and the removal.
+        let wanted = inventory.wanted_tables();
+        let present = self.reader.own_tables()?;
+        let inherited = self.inherited.get_or_insert_with(|| present.clone());
+        for (id, _) in present.iter().filter(|table| !inherited.contains(table) && !wanted.contains(&table.0)) {
+            tracing::warn!("repairing drift: table {id} should not exist");
+            nft(&id.removal_script()).map_err(io::Error::other)?;
+        }
+        Ok(())
+    }
+}
+
+/// Runs until cancelled.
+pub(crate) async fn keep_strays_out(namespace: Option<PathBuf>, inventory: Inventory, cancel: CancellationToken) {
+    let (mut strays, mut last_error) = (Strays::default(), LastError::default());
+    let (_sender, input) = watch::channel(Some(inventory));
+    let sync = move |inventory: Inventory| {
+        let removed = strays.remove(&inventory);
+        if let Some(error) = last_error.update(&removed) {
+            tracing::warn!(error, "cannot remove the tables of features that are off; retrying");
+        }
+        if removed.is_ok() { Status::Installed } else { Status::Failed }
+    };
+    maintain(namespace, SCHEDULE, input, cancel, sync).await;
+}
