@@ -440,6 +440,30 @@ groups:
       summary: '{{ $value | humanizePercentage }} of the connections to {{ $labels.namespace }}/{{ $labels.service }} fail on at least one node.'
       description: Run `fairlead top service {{ $labels.service }} -n {{ $labels.namespace }}` to see the endpoints and the callers.
       runbook: deploy/observability/README.md#fairleadconnectionsfail
+  - alert: FairleadConnectionsDenied
+    # It begins when new denials replace the connections that got through, and lasts while nearly all are denied.
+    # One burst, as from a connection pool, does not count as use.
+    expr: >-
+      sum by (job, namespace, service) (rate(fairlead_service_connections_denied_total[2m]))
+      > 9 * sum by (job, namespace, service) (rate(fairlead_service_connections_total[2m]))
+      and on (job, namespace, service) (
+        (
+          sum by (job, namespace, service) (rate(fairlead_service_connections_total[2m]))
+          < 0.1 * sum by (job, namespace, service) (rate(fairlead_service_connections_total[10m]))
+          and
+          max by (job, namespace, service) (changes(fairlead_service_connections_total[10m])) > 2
+          and
+          sum by (job, namespace, service) (rate(fairlead_service_connections_denied_total[2m]))
+          > 2 * sum by (job, namespace, service) (rate(fairlead_service_connections_denied_total[10m]))
+        )
+        or ALERTS{alertname="FairleadConnectionsDenied"}
+      )
+    for: 3m
+    labels: {severity: critical}
+    annotations:
+      summary: NetworkPolicies deny nearly all connections to {{ $labels.namespace }}/{{ $labels.service }}, which was in use.
+      description: Run `fairlead policy denials -n {{ $labels.namespace }}` to see the callers.
+      runbook: deploy/observability/README.md#fairleadconnectionsdenied
   - alert: FairleadConnectionsUncounted
     expr: fairlead_agent_connections_uncounted == 1
     for: 30m

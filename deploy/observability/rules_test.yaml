@@ -954,6 +954,31 @@ tests:
         summary: "50% of the connections to shop/web fail on at least one node."
         description: "Run `fairlead top service web -n shop` to see the endpoints and the callers."
         runbook: deploy/observability/README.md#fairleadconnectionsfail
+- name: FairleadConnectionsDenied
+  interval: 30s
+  input_series:
+  - {series: 'fairlead_service_connections_total{job="fairlead",node="w1",namespace="shop",service="web"}', values: '0+30x40 1200x300'}
+  - {series: 'fairlead_service_connections_denied_total{job="fairlead",node="w1",namespace="shop",service="web"}', values: '0x40 10+10x300'}
+  # Strangers try a Service that is in use, one that never was, and one whose clients have finished.
+  - {series: 'fairlead_service_connections_total{job="fairlead",node="w1",namespace="shop",service="busy"}', values: '0+3x340'}
+  - {series: 'fairlead_service_connections_denied_total{job="fairlead",node="w1",namespace="shop",service="busy"}', values: '0x40 900+900x300'}
+  - {series: 'fairlead_service_connections_total{job="fairlead",node="w1",namespace="shop",service="idle"}', values: '0x340'}
+  - {series: 'fairlead_service_connections_denied_total{job="fairlead",node="w1",namespace="shop",service="idle"}', values: '0x40 10+10x300'}
+  - {series: 'fairlead_service_connections_total{job="fairlead",node="w1",namespace="shop",service="batch"}', values: '0+30x40 1200x300'}
+  - {series: 'fairlead_service_connections_denied_total{job="fairlead",node="w1",namespace="shop",service="batch"}', values: '0+10x340'}
+  # A stranger arrives soon after a pool has opened its connections.
+  - {series: 'fairlead_service_connections_total{job="fairlead",node="w1",namespace="shop",service="pooled"}', values: '0x34 50x306'}
+  - {series: 'fairlead_service_connections_denied_total{job="fairlead",node="w1",namespace="shop",service="pooled"}', values: '0x40 10+10x300'}
+  alert_rule_test:
+  - {eval_time: 22m, alertname: FairleadConnectionsDenied}
+  - eval_time: 2h
+    alertname: FairleadConnectionsDenied
+    exp_alerts:
+    - exp_labels: {job: "fairlead", namespace: "shop", service: "web", severity: "critical"}
+      exp_annotations:
+        summary: NetworkPolicies deny nearly all connections to shop/web, which was in use.
+        description: Run `fairlead policy denials -n shop` to see the callers.
+        runbook: deploy/observability/README.md#fairleadconnectionsdenied
 - name: FairleadPolicyRulesFail
   interval: 1m
   input_series:
