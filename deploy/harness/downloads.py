@@ -1,6 +1,7 @@
 """Programs from conda-forge, PyPI and other Debian releases. The first call for each must be outside the namespaces."""
 
 import functools
+import os
 import subprocess
 import sys
 from pathlib import Path
@@ -20,6 +21,18 @@ def conda_prefix(pins: str) -> Path:
 def python_prefix(pins: str) -> Path:
     """Installs the packages of deploy/build/PINS.txt, once."""
     return (_fetch("venv.sh", pins) or sys.exit(f"error: could not install {pins}")).parent
+
+
+@functools.cache
+def released_prefix(version: str) -> Path:
+    """Builds a release of Fairlead as bin/fairlead-VERSION, once."""
+    releases = (DEPLOY.parent / "cli/tests/compatibility/releases.txt").read_text().splitlines()
+    commit = next(line.split()[1] for line in releases if line.startswith(f"{version} "))
+    programs = Path(os.environ.get("CARGO_TARGET_DIR", DEPLOY.parent / "target")).absolute() / "released/bin"
+    programs.mkdir(parents=True, exist_ok=True)
+    build = [DEPLOY / "build/version.sh", "earlier", "dev", programs / f"fairlead-{version}", commit]
+    subprocess.run([str(argument) for argument in build], check=True)
+    return programs.parent
 
 
 def conda_program(pins: str, name: str) -> Path:

@@ -50,6 +50,7 @@ ROWS = [
     "scrape",
     "top",
     "policy",
+    "policy-list",
     "burst",
     "real-nodes",
     "real-nodes-equal",
@@ -131,6 +132,7 @@ def rows(arguments: argparse.Namespace, alone: bool) -> dict[str, Callable[[Benc
         "scrape": counter_rows.scrape,
         "top": partial(counter_rows.top, count=arguments.burst_nodes),
         "policy": policy_row.run,
+        "policy-list": policy_row.time_long_list,
         "burst": partial(real_node_rows.burst, count=arguments.burst_nodes),
         "real-nodes": partial(
             real_node_rows.scale, counts=arguments.nodes, agent_niceness=real_node_rows.AGENT_NICENESS

@@ -5,6 +5,7 @@ import select
 import socket
 import time
 from functools import partial
+from pathlib import Path
 
 from deploy.bench.control_plane import data_path_row
 from deploy.bench.control_plane.counter_rows import compare_sites
@@ -23,6 +24,8 @@ WITHOUT = "without policies"
 TARGETS = (1.10, 1.03, 1.03)
 UDP_PORT = 8090
 CHANGES_PER_ROUND = 7
+LISTED_RANGES = 10_000
+PODS_WITH_LIST = 100
 
 
 def policies() -> list[Json]:
@@ -70,6 +73,29 @@ def time_changes(stack: FairleadStack, site: Site, agent: Agent, figures: Figure
         figures.add(Figure(title, "agent's CPU time (ms)", 0), {FAIRLEAD: 1000 * (cpu_seconds([agent]) - before)})
         stack.cluster.cli("label", "pod", f"client-{site.node.name}", "admitted-")
         time.sleep(1)
+
+
+def peak_mib(agent: Agent) -> float:
+    """Returns the most resident memory that the agent has had."""
+    return int(Path(f"/proc/{agent.pid}/status").read_text().partition("VmHWM:")[2].split()[0]) / 1024
+
+
+def time_long_list(bench: Bench, figures: Figures) -> None:
+    stack = FairleadStack(bench)
+    for number in range(PODS_WITH_LIST):
+        save_workload(workloads_directory(stack.node), f"listed-{number}", ports=[20000 + number])
+    agent = stack.cluster.start_agent(stack.node, workloads=workloads_directory(stack.node))
+    wait_until(partial(stack.cluster.cli, "get", f"pod/listed-99-{stack.node.name}"))
+    wait_until(partial(stack.cluster.cli, "policy", "mode", "enforce"))
+    blocks = [{"ipBlock": {"cidr": f"100.64.{number // 64}.{number % 64 * 4}/31"}} for number in range(LISTED_RANGES)]
+    before, started = peak_mib(agent), time.monotonic()
+    stack.cluster.apply([policy_manifest("default/list", ingress=[{"from": blocks}])], "--wait=programmed")
+    title = f"{LISTED_RANGES:,} ranges for {PODS_WITH_LIST} pods"
+    figures.add(Figure(title, "take effect after (s)", 2, at_most=2), {FAIRLEAD: time.monotonic() - started})
+    figures.add(
+        Figure(title, "agent's peak memory grows by (MiB)", 0, at_most=50), {FAIRLEAD: peak_mib(agent) - before}
+    )
+    bench.lab.stop(agent, *stack.cluster.servers, kill=True)
 
 
 def run(bench: Bench, figures: Figures) -> None:

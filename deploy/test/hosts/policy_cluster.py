@@ -8,10 +8,12 @@ import ctypes
 import json
 import socket
 from dataclasses import dataclass, replace
+from pathlib import Path
 
 from deploy.harness.case import differs
 from deploy.harness.network import FAMILIES, Subnet, family_of
 from deploy.harness.objects import SERVICE_PORT, save_workload, service_manifest, workloads_directory
+from deploy.harness.sandbox import BINARY
 from deploy.test.hosts.case import DATABASE_PORT, INTERNET, LAN
 from deploy.test.hosts.engines import CONTAINER_PORT, labels, publish
 from deploy.test.hosts.pods import address_of
@@ -52,6 +54,7 @@ class Pod:
     port: int
     bridge_addresses: dict | None = None
     service: dict | None = None
+    has_named_ports: bool = True
 
     @property
     def path(self):
@@ -117,6 +120,31 @@ class PolicyCluster:
         inner = address_of(self.engine, name, "compose")
         self.pods[name] = Pod(namespace, name, node, host, node.ip, port, CONTAINER_PORT, inner)
 
+    def add_unpublished(self, name):
+        """Starts a container that has a name and no port."""
+        host = self.engine.run_server(name, "--network=compose", f"--label=fairlead.io/name={name}")
+        inner = address_of(self.engine, name, "compose")
+        self.pods[name] = Pod("default", name, self.case.n1, host, {}, 0, CONTAINER_PORT, inner, has_named_ports=False)
+
+    def add_exposed(self, name, port):
+        """Runs `fairlead expose` on n1. Such a pod is only a destination."""
+        node, config = self.case.n1, Path("/etc/fairlead/agent.toml")
+        serve(node, port, name)
+        settings = {
+            "server": self.case.cluster.grpc,
+            "node-name": node.name,
+            "state-dir": str(self.case.agents[node].state),
+            "workloads-dir": str(workloads_directory(node)),
+            "insecure": not self.case.cluster.tls,
+        }
+        self.cli("label", "--overwrite", "namespace", "default", "fairlead.io/node-services=allowed")
+        config.parent.mkdir(exist_ok=True)
+        config.write_text("".join(f"{key} = {json.dumps(value)}\n" for key, value in settings.items()))
+        for protocol in PROTOCOLS:
+            node.run(BINARY, "expose", "port", port, "--name", name, "--protocol", protocol)
+        config.unlink()
+        self.pods[name] = Pod("default", name, node, None, node.ip, port, port, has_named_ports=False)
+
     def add_routed(self, name, *flags):
         """Starts a container on the pod network. It has only the labels among `flags`."""
         host = self.engine.run_server(name, "--network=fairlead", *flags)
@@ -153,6 +181,9 @@ class PolicyCluster:
 
     def _ways(self, source, pod):
         """Returns (way, addresses, port) for each way from a pod, or from outside if that is None."""
+        if not pod.service:
+            is_neighbour = source and source.bridge_addresses and pod.bridge_addresses
+            return [("bridge", pod.bridge_addresses, pod.port) if is_neighbour else ("direct", pod.addresses, pod.port)]
         spec, ingress = pod.service["spec"], pod.service["status"]["loadBalancer"]["ingress"]
         ways = [("LoadBalancer", {family_of(entry["ip"]): entry["ip"] for entry in ingress}, SERVICE_PORT)]
         for node in (self.case.n1, self.case.n2):
@@ -174,7 +205,7 @@ class PolicyCluster:
     def all_attempts(self):
         attempts, lan = [], self.case.lan
         for pod in self._destinations():
-            for source in (other for other in self.pods.values() if other is not pod):
+            for source in (other for other in self.pods.values() if other is not pod and other.client):
                 for way, addresses, port in self._ways(source, pod):
                     paths = flows(f"{source.name} -> {pod.name}, {way}", source.client, addresses, port, pod.name)
                     attempts += [Attempt(source.name, pod.name, pod.port, way, flow) for flow in paths]
@@ -183,6 +214,8 @@ class PolicyCluster:
                     name = f"{outside[4]} -> {pod.name}, {way}"
                     paths = flows(name, lan, addresses, port, pod.name, sources=outside)
                     attempts += [Attempt(flow.source, pod.name, pod.port, way, flow) for flow in paths]
+                if not pod.client:
+                    continue
                 paths = flows(f"{pod.name} -> outside", pod.client, outside, DATABASE_PORT, "lan")
                 attempts += [Attempt(pod.name, flow.address, DATABASE_PORT, "outwards", flow) for flow in paths]
         return attempts
@@ -246,7 +279,8 @@ class PolicyCluster:
     def finish(self):
         """Takes the engine's networks away. The policy rules stay for `agent cleanup`."""
         for agent in self.case.agents.values():
-            agent.stop()
+            if agent.is_started:
+                agent.stop()
         if not self.engine:
             self.case.n1.configure("link delete fairlead0")
             return

@@ -29,6 +29,7 @@ class Oracle:
 
 def _pod_manifest(pod):
     ports = [{"name": protocol.lower(), "protocol": protocol, "containerPort": pod.port} for protocol in PROTOCOLS]
+    ports = ports if pod.has_named_ports else []
     return {
         "apiVersion": "v1",
         "kind": "Pod",

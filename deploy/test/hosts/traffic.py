@@ -37,6 +37,7 @@ class Flow:
     servers: frozenset
     source: str | None = None
     mark: int = 0
+    hop_limit: int = 0
 
     def __str__(self):
         return f"{self.name} ({self.protocol} {with_port(self.address, self.port)})"
@@ -130,6 +131,10 @@ def client_socket(flow):
     client.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
     if flow.mark:
         client.setsockopt(socket.SOL_SOCKET, socket.SO_MARK, flow.mark)
+    if flow.hop_limit and family_of(flow.address) == 4:
+        client.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, flow.hop_limit)
+    elif flow.hop_limit:
+        client.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS, flow.hop_limit)
     client.bind((flow.source or "", next(_source_ports)))
     return client
 

@@ -16,6 +16,7 @@ from deploy.test.hosts.profiles import (  # noqa: F401
     pod_lifecycle,
     pod_network,
     policy_bugs,
+    policy_closed,
     policy_matrix,
     policy_operations,
     tools,

@@ -14,6 +14,7 @@ from deploy.harness.case import differs
 from deploy.harness.downloads import python_prefix
 from deploy.harness.network import FAMILIES, with_port
 from deploy.harness.objects import policy_manifest
+from deploy.harness.sandbox import BINARY
 from deploy.harness.suite import NO_NFTABLES, Download
 from deploy.test.hosts.case import DATABASE_PORT, INTERNET, LAN
 from deploy.test.hosts.catalog import PROFILES, in_debian_kernel, profile
@@ -78,8 +79,11 @@ def trace_problems(cluster, attempt, is_allowed):
 
 
 def compare_with_oracle(cluster, first_seed):
+    cluster.add_unpublished("worker")
+    cluster.add_exposed("exposed", 8005)
     case, attempts = cluster.case, cluster.working_attempts()
-    traceable = [a for a in attempts if a.source in cluster.pods and a.way in ("direct", "ClusterIP", "outwards")]
+    with_object = cluster.pods.keys() - {"worker"}
+    traceable = [a for a in attempts if a.source in with_object and a.way in ("direct", "ClusterIP", "outwards")]
     before = cluster.disturbances()
     cluster.cli("policy", "mode", "enforce")
     first_seed += 100 * (case.mode == "iptables")
@@ -95,18 +99,61 @@ def compare_with_oracle(cluster, first_seed):
             break
     cluster.expect_undisturbed(before)
     catch_broken_rules(cluster, attempts)
+    compare_beside_broken_node(cluster, attempts, random.Random(seed))
     cluster.finish()
 
 
+def compare_beside_broken_node(cluster, attempts, rng):
+    """Whatever becomes of n2, the pods of n1 admit no more than their ingress rules say."""
+    case, agent = cluster.case, cluster.case.agents[cluster.case.n2]
+    policies = [p for p in random_policies(rng, list(cluster.pods)) if "egress" not in p["spec"]]
+    only_job = [{"from": [app("job", "two")]}]
+    policies += [policy_manifest(f"{namespace}/job", ingress=only_job) for namespace in NAMESPACES]
+    oracle = Oracle(cluster, policies)
+    to_n1 = [a for a in attempts if a.destination in cluster.pods and cluster.pods[a.destination].node is case.n1]
+    denied = [attempt for attempt in to_n1 if not oracle.allows(attempt)]
+    # The LoadBalancer addresses move meanwhile.
+    undisturbed = [attempt for attempt in to_n1 if attempt.way != "LoadBalancer"]
+
+    def expect_state(name, cause, compared):
+        def status_problems():
+            node = json.loads(case.report("policy", "status").stdout)["nodes"][1]
+            return [node] if cause not in node["problem"] else []
+
+        case.eventually(f"{name}: the status says why the pods of n2 may be open", status_problems)
+        case.expect(f"n2 is {name}", cluster.differences(compared, oracle.allows))
+
+    cluster.set_policies()
+    agent.stop()
+    case.cluster.apply(policies)
+    case.eventually("n1 enforces", lambda: cluster.differences([a for a in denied if a.source == "api"], oracle.allows))
+    expect_state("stale", "away", denied)
+    agent.start()
+    case.cluster.program_a_change()
+    case.n2.run(BINARY, "policy", "lift", "--state-dir", agent.state)
+    expect_state("lifted", "lifted", undisturbed)
+    case.n2.run(BINARY, "policy", "restore", "--state-dir", agent.state)
+    case.expect_exit("n2 is restored", 0, "policy", "status")
+    agent.stop()
+    expect_state("stopped", "away", undisturbed)
+    case.n2.run("nft", "delete table inet fairlead-policy")
+    expect_state("flushed", "away", denied)
+    # For n1, that is the same as another machine at its address.
+    agent.cleanup()
+    expect_state("removed", "away", denied)
+
+
 def catch_broken_rules(cluster, attempts):
-    """Gives n2 the rules of a compiler that leaves the decision to the destination's node."""
+    """Takes some rules from both nodes."""
     case, policies = cluster.case, [policy_manifest("default/deny", ingress=[])]
     cluster.set_policies(*policies)
-    case.agents[case.n2].freeze()
-    case.n2.run("nft", "flush map inet fairlead-policy ingress-ip-ports")
+    for node, agent in case.agents.items():
+        agent.freeze()
+        node.run("nft", "flush chain inet fairlead-policy check-ingress")
     from_job = [attempt for attempt in attempts if attempt.source == "job" and attempt.way == "direct"]
     found = cluster.differences(from_job, Oracle(cluster, policies).allows)
-    case.agents[case.n2].resume()
+    for agent in case.agents.values():
+        agent.resume()
     case.expect("broken rules are caught", differs({line.split(":")[0] for line in found}, {"LEAKED"}))
 
 
