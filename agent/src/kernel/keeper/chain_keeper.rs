@@ -48,6 +48,7 @@ impl ChainKeeper {
     /// such as `ip6tables` or `iptables-legacy`.
     pub fn new(inventory: &Inventory, group: &'static ChainGroup, program: &str) -> Self {
         debug_assert!(catalog::CHAIN_GROUPS.contains(&group), "`agent cleanup` would leave {group:?} behind");
+        inventory.want_group(group);
         Self { place: Place { group, program: program.to_owned() }, installed: None, entry: inventory.new_entry() }
     }
 

@@ -2,6 +2,7 @@
 
 use super::table::TableId;
 use crate::kernel::KernelError;
+use crate::kernel::catalog::ChainGroup;
 use fairlead_proto::lock::MutexExt as _;
 use std::fmt;
 use std::sync::{Arc, Mutex, MutexGuard, Weak};
@@ -20,6 +21,8 @@ pub(crate) struct Inventory {
     slots: Arc<Mutex<Vec<Weak<Slot>>>>,
     /// The tables that keepers have begun to write. Like its rules, an entry outlasts its keeper.
     wanted_tables: Arc<Mutex<Vec<TableId>>>,
+    /// The groups of iptables chains that have had a keeper.
+    wanted_groups: Arc<Mutex<Vec<&'static ChainGroup>>>,
 }
 
 /// One keeper's place in the [`Inventory`]. The keeper must clear it before it changes the kernel, so that its own
@@ -45,6 +48,17 @@ impl Inventory {
         let mut wanted = self.wanted_tables();
         if !wanted.contains(&id) {
             wanted.push(id);
+        }
+    }
+
+    pub(super) fn wanted_groups(&self) -> MutexGuard<'_, Vec<&'static ChainGroup>> {
+        self.wanted_groups.locked()
+    }
+
+    pub(super) fn want_group(&self, group: &'static ChainGroup) {
+        let mut wanted = self.wanted_groups();
+        if !wanted.contains(&group) {
+            wanted.push(group);
         }
     }
 

@@ -58,7 +58,9 @@ def show_misspelled_label(cluster):
         return differs([sum(port[name] for port in ports) for name in ("denied", "connections")], [attempts, 0])
 
     case.eventually("top counts each attempt once", counted)
-    case.expect("why says both", lacks(cluster.cli("why", "to-db").stdout, "app=jbo", f"denied {attempts} of {attempts}"))
+    case.expect(
+        "why says both", lacks(cluster.cli("why", "to-db").stdout, "app=jbo", f"denied {attempts} of {attempts}")
+    )
     case.expect("the status warns", lacks(cluster.cli("policy", "status").stdout, "app=jbo"))
 
 
@@ -123,6 +125,10 @@ def undo_changed_rules(cluster):
     cluster.cli("policy", "mode", "off")
     case.n1.run("nft", "-f", "-", stdin=saved)
     case.expect_traffic("a saved ruleset does not bring policies back", from_outside)
+    case.n1.shell("iptables-nft -t mangle -N FAIRLEAD-HANDOFF && iptables-nft -t mangle -A FAIRLEAD-HANDOFF -j ACCEPT")
+    case.eventually(
+        "nor unused iptables chains", lambda: re.findall(".*HANDOFF.*", case.n1.run("iptables-nft-save").stdout)
+    )
     cluster.cli("policy", "mode", "enforce")
 
 
