@@ -289,8 +289,8 @@ pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()>
     )?;
     let security = if insecure { AgentSecurity::Plain } else { AgentSecurity::Tls(token) };
     let ready = Arc::new(Notify::new());
-    let metrics_port = bind_metrics(listen_metrics).await?;
-    let metrics = metrics_port.as_ref().map(ListenSocket::local_addr).transpose()?;
+    let metrics_port = bind_metrics(listen_metrics).await;
+    let metrics = metrics_port.as_ref().map(ListenSocket::local_addr).transpose()?.or(listen_metrics);
     let config = Config { security, metrics, opened: Some(ready.clone()), ..build_config(global, args, file)? };
     stop_agent_on_signal(&options.stop)?;
     // The agent cancels it once it has handed its traffic over.
@@ -304,14 +304,13 @@ pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()>
     let render =
         telemetry::install_metrics(&[fairlead_agent::metrics::METRICS, fairlead_server_dns::metrics::METRICS])?;
     metrics::gauge!("fairlead_build_info", "version" => env!("CARGO_PKG_VERSION")).set(1.0);
-    if let Some(listener) = metrics_port {
+    if let Some(address) = listen_metrics {
         let traffic = options.traffic.clone();
         let scrape = move || async move { traffic.render_metrics().await + &render() };
         let router = axum::Router::new()
             .route("/metrics", axum::routing::get(scrape))
             .route("/livez", axum::routing::get(|| async { "ok\n" }));
-        let listener = HttpListener::new(listener, Security::Plain)?;
-        tokio::spawn(fairlead_server::http::run_server(listener, router, Limits::METRICS, cancel.clone()));
+        tokio::spawn(serve_metrics(address, metrics_port, router, cancel.clone()));
     }
     let result = fairlead_agent::run_with(config, options, cancel).await.context("agent");
     telemetry.shutdown().await;
@@ -362,16 +361,29 @@ fn run_options(args: &AgentArgs, file: &AgentArgs) -> anyhow::Result<RunOptions>
     Ok(options)
 }
 
-/// Binds the metrics port, if one is configured.
-async fn bind_metrics(address: Option<SocketAddr>) -> anyhow::Result<Option<ListenSocket>> {
-    let Some(address) = address else { return Ok(None) };
-    let listener = ListenSocket::open(address).await.with_context(|| {
-        format!(
-            "failed to listen on {address} for metrics; check whether the port is in use, or choose another with \
-             --listen-metrics"
-        )
-    })?;
-    Ok(Some(listener))
+/// Binds the metrics port, if one is configured. A failure must not leave the node without its Services.
+async fn bind_metrics(address: Option<SocketAddr>) -> Option<ListenSocket> {
+    let address = address?;
+    let warn = |error: &std::io::Error| tracing::warn!(%error, %address, "cannot open --listen-metrics; retrying");
+    ListenSocket::open(address).await.inspect_err(warn).ok()
+}
+
+/// Serves the metrics as soon as their address is up and their port is free.
+async fn serve_metrics(
+    address: SocketAddr,
+    mut socket: Option<ListenSocket>,
+    router: axum::Router,
+    cancel: CancellationToken,
+) {
+    const RETRY_INTERVAL: std::time::Duration = std::time::Duration::from_secs(2);
+    let listener = loop {
+        if let Some(listener) = socket.and_then(|socket| HttpListener::new(socket, Security::Plain).ok()) {
+            break listener;
+        }
+        tokio::time::sleep(RETRY_INTERVAL).await;
+        socket = ListenSocket::open(address).await.ok();
+    };
+    tokio::spawn(fairlead_server::http::run_server(listener, router, Limits::METRICS, cancel));
 }
 
 fn build_config(global: &GlobalOptions, args: AgentArgs, file: AgentArgs) -> anyhow::Result<Config> {
