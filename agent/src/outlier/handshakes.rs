@@ -6,7 +6,7 @@
 //! `answered`.
 //!
 //! Two more sets show how long clients keep trying, and whether a port is in use at all. `retried` has the time of an
-//! endpoint's latest unanswered SYN, from the second on, and `used` that of its latest SYN-ACK.
+//! endpoint's latest unanswered SYN, from the second on, and `in-use` that of its latest SYN-ACK.
 //!
 //! A SYN counts before this node's firewalls, and a forwarded SYN-ACK after them, so a node that drops either sees its
 //! clients fail. The SYNs of path probes do not count.
@@ -61,7 +61,7 @@ pub(super) struct TimedSet {
 
 pub(super) const UNANSWERED: TimedSet = TimedSet { name: "unanswered", timeout: UNANSWERED_TIMEOUT };
 pub(super) const RETRIED: TimedSet = TimedSet { name: "retried", timeout: RETRIED_TIMEOUT };
-pub(super) const USED: TimedSet = TimedSet { name: "used", timeout: USED_TIMEOUT };
+pub(super) const USED: TimedSet = TimedSet { name: "in-use", timeout: USED_TIMEOUT };
 pub(super) const UNFORWARDED: TimedSet = TimedSet { name: "unforwarded", ..UNANSWERED };
 const FORWARDED: TimedSet = TimedSet { name: "forwarded", ..ANSWERED };
 const ANSWERED: TimedSet = TimedSet { name: "answered", timeout: ANSWERED_TIMEOUT };
@@ -182,7 +182,7 @@ fn plan(family: Family, is_ipvs: bool, scope: Option<&Scope>) -> Table {
         format!("meta l4proto tcp delete @unanswered {{ {endpoint} }}"),
         format!("meta l4proto tcp delete @retried {{ {endpoint} }}"),
         format!("meta l4proto tcp update @answered {{ {endpoint} }}"),
-        format!("meta l4proto tcp update @used {{ {endpoint} }}"),
+        format!("meta l4proto tcp update @in-use {{ {endpoint} }}"),
     ];
     let mut classify =
         vec![format!("ct direction original tcp window != {PROBE_WINDOW} {endpoint} != @answered goto client-syn")];

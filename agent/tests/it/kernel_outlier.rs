@@ -400,7 +400,7 @@ async fn reply_that_the_node_drops_is_no_answer() {
         node.run("node", "iptables -t mangle -A FORWARD -p tcp --tcp-flags SYN,ACK SYN,ACK -j DROP");
         let connect = || TcpStream::connect_timeout(&WEB.parse().unwrap(), Duration::from_millis(2_500));
         assert!(node.net.inside("out", connect).is_err());
-        assert!(is_listed("retried") && !is_listed("used"));
+        assert!(is_listed("retried") && !is_listed("in-use"));
         assert_eq!(node.ejected().await, [""; 0]);
         node.stop().await;
     }
