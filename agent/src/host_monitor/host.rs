@@ -95,6 +95,8 @@ pub(super) struct Host {
     is_watched: bool,
     /// Its entry in the table, as of this tick.
     record: Record,
+    /// Whether the last run of the agent avoided it, and it has not replied since.
+    was_avoided: bool,
     /// Whether its silence has proved it dead.
     is_dead: bool,
     /// Whether the leader has found it alive during this silence.
@@ -121,8 +123,8 @@ pub(super) struct Host {
 
 impl Host {
     /// Creates a host that an earlier run of the agent has heard from.
-    pub(super) fn remembered() -> Self {
-        Self { state: State::Surveyed, ..Self::default() }
+    pub(super) fn remembered(was_avoided: bool) -> Self {
+        Self { state: State::Surveyed, was_avoided, ..Self::default() }
     }
 
     pub(super) fn is_watched(&self) -> bool {
@@ -152,6 +154,7 @@ impl Host {
     /// firewall. The leader's word counts only while `has_server`, since nobody would take it back otherwise.
     pub(super) fn is_avoided(&self, now: Duration, patience: Duration, has_server: bool) -> bool {
         let is_silent = match self.state {
+            State::Surveyed | State::Silent { .. } if self.was_avoided => true,
             State::Silent { since } => now >= since + patience,
             _ => self.report.is_some_and(|report| now >= report.first_sent_at + patience),
         };
@@ -256,8 +259,8 @@ impl Host {
             return;
         }
         let state = if self.is_expected_to_reply() { State::Surveyed } else { State::Unknown };
-        let Self { record, next_endpoints_at, .. } = *self;
-        *self = Self { state, is_watched, record, next_endpoints_at, ..Self::default() };
+        let Self { record, was_avoided, next_endpoints_at, .. } = *self;
+        *self = Self { state, is_watched, record, was_avoided, next_endpoints_at, ..Self::default() };
     }
 
     /// Takes its entry in the table. Returns whether a reply has ended a suspicion.
@@ -282,6 +285,7 @@ impl Host {
             }
             return false;
         }
+        self.was_avoided = false;
         self.is_dead = false;
         self.is_refuted = false;
 

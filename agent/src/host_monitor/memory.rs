@@ -1,21 +1,25 @@
 //! Remembers across restarts which hosts answer echo requests, so that one that has died meanwhile counts as silent.
 
 use crate::disk_worker::{DISK_WAIT, DiskWorker};
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 use std::io::{self, Read as _};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 
-/// The file in the state directory. It has one address per line.
+/// The file in the state directory. It has one address per line, which [`SILENT`] may follow.
 const FILE: &str = "responding-hosts";
+const SILENT: &str = " silent";
 /// Enough for every successor of a node.
 const MAX_BYTES: u64 = 8 * 1024;
 
+/// The hosts that answer echo requests, each with whether it was silent while no server could record that in the view.
+pub(super) type Remembered = BTreeMap<IpAddr, bool>;
+
 /// The file, and what it holds.
-pub(super) struct Memory {
+pub(crate) struct Memory {
     path: PathBuf,
     disk: DiskWorker,
-    pub addresses: BTreeSet<IpAddr>,
+    pub(super) addresses: Remembered,
 }
 
 impl Memory {
@@ -26,15 +30,18 @@ impl Memory {
         let source = path.clone();
         let read = move || io::read_to_string(std::fs::File::open(source)?.take(MAX_BYTES));
         let text = disk.run_async(read).await.and_then(Result::ok).unwrap_or_default();
-        Self { path, disk, addresses: text.lines().filter_map(|line| line.parse().ok()).collect() }
+        let parse = |line: &str| Some((line.trim_end_matches(SILENT).parse().ok()?, line.ends_with(SILENT)));
+        Self { path, disk, addresses: text.lines().filter_map(parse).collect() }
     }
 
     /// Starts to write the file if `addresses` differ from it.
-    pub fn save(&mut self, addresses: BTreeSet<IpAddr>) {
+    pub(super) fn save(&mut self, addresses: Remembered) {
         if addresses == self.addresses {
             return;
         }
-        let lines: Vec<String> = addresses.iter().map(|address| format!("{address}\n")).collect();
+        let suffix = |is_silent| if is_silent { SILENT } else { "" };
+        let lines: Vec<String> =
+            addresses.iter().map(|(ip, is_silent)| format!("{ip}{}\n", suffix(*is_silent))).collect();
         self.addresses = addresses;
         let path = self.path.clone();
         self.disk.start(move || {

@@ -18,6 +18,7 @@ pub(crate) mod ring;
 mod simulation;
 
 pub use check::check_host;
+pub(crate) use memory::Memory;
 
 use crate::echo::EchoSockets;
 use crate::failover_timers::hosts::WATCH_INTERVAL;
@@ -27,13 +28,12 @@ use crate::timer::{EPOCH, Timer, next_beat};
 use crate::view::shared::SharedView;
 use crate::view::subscription::Interest;
 use fairlead_proto::tasks::Tasks;
+use fairlead_proto::view::NamespacedName;
 use host::{Connection, Target};
-use memory::Memory;
 use named::NamedHosts;
 use ring::{Ring, Successor, Tick};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::watch;
@@ -51,7 +51,7 @@ pub fn start(
     tasks: &mut Tasks,
     cancel: &CancellationToken,
 ) -> Option<SilentHosts> {
-    let options = Options { conditions: Reporter::default(), state_dir: None, sends_probes: true };
+    let options = Options { conditions: Reporter::default(), memory: None, sends_probes: true };
     start_with(node_name, shared, link, options, tasks, cancel)
 }
 
@@ -59,7 +59,7 @@ pub fn start(
 pub(crate) struct Options {
     /// Where blocked echo requests are reported.
     pub conditions: Reporter,
-    pub state_dir: Option<PathBuf>,
+    pub memory: Option<Memory>,
     /// Without probes, the verdicts follow only the servers.
     pub sends_probes: bool,
 }
@@ -85,10 +85,17 @@ pub(crate) fn start_with(
     }
     let silent = watch::Sender::default();
     let receiver = options.sends_probes.then(|| silent.subscribe());
+    let mut ring = Ring::new(shared.hosts().clone());
+    if let Some(memory) = options.memory.as_ref().filter(|_| options.sends_probes) {
+        ring.remembered.clone_from(&memory.addresses);
+        ring.set_successors(shared.with_view(|view| ring::successors(&view.nodes, &node_name)));
+        // The first rules must already avoid what the last run avoided.
+        shared.hosts().publish(ring.verdicts());
+    }
     let monitor = Monitor { node_name, shared, link, options, silent };
     let cancel = cancel.clone();
     tasks.spawn_infallible("host monitor", async move {
-        cancel.run_until_cancelled(monitor.run()).await;
+        cancel.run_until_cancelled(monitor.run(ring)).await;
     });
     receiver
 }
@@ -112,13 +119,7 @@ struct FinishedConnection {
 
 impl Monitor {
     /// Ticks the ring for ever. Nothing but the timer wakes the loop, so each tick collects what has happened since.
-    async fn run(self) {
-        let mut memory = match &self.options.state_dir {
-            Some(state_dir) => Some(Memory::load(state_dir).await),
-            None => None,
-        };
-        let mut ring = Ring::new(self.shared.hosts().clone());
-        ring.remembered = memory.as_ref().map(|memory| memory.addresses.clone()).unwrap_or_default();
+    async fn run(mut self, mut ring: Ring) {
         let mut named = NamedHosts::default();
         let mut connections: JoinSet<FinishedConnection> = JoinSet::new();
         let nodes = self.shared.follow(Interest::Nodes);
@@ -140,7 +141,7 @@ impl Monitor {
                 ring.finish_connection(&finished.successor, finished.result);
             }
             let tick = self.tick(&mut ring, &mut named);
-            if let Some(memory) = &mut memory {
+            if let Some(memory) = &mut self.options.memory {
                 memory.save(ring.expected_to_reply());
             }
             self.report(&tick);
@@ -189,10 +190,20 @@ impl Monitor {
 
         let mut verdicts = ring.verdicts();
         verdicts.dead.extend(named.dead(table, now));
+        if verdicts.is_without_servers && !verdicts.silent.is_empty() {
+            verdicts.ready_pods = self.recovered_pods();
+        }
         table.publish(verdicts);
         let addresses = &ring.silent_addresses() | &named.silent_servers;
         self.silent.send_if_modified(|published| std::mem::replace(published, addresses) != *published);
         tick
+    }
+
+    /// Returns the pods that pass their probes, although the view says otherwise.
+    fn recovered_pods(&self) -> BTreeSet<NamespacedName> {
+        let mut pods = self.shared.pod_reports.ready_pods();
+        self.shared.with_view(|view| pods.retain(|name| view.pods.get(name).is_some_and(|pod| !pod.is_ready())));
+        pods
     }
 
     fn address_to_ping(&self, node: &str) -> Option<IpAddr> {

@@ -7,6 +7,7 @@
 //! A node that has lost its servers cannot learn of the other hosts from them, so it watches all of its successors.
 
 use super::host::{Connection, DueReport, Host, RETRY_INTERVAL, Target};
+use super::memory::Remembered;
 use super::own_link::OwnLink;
 use crate::echo::Echo;
 use crate::failover_timers::host_monitor::{ELECTION_PERIOD, REPORT_SPACING};
@@ -103,7 +104,7 @@ pub struct Ring {
     /// The time of the last tick.
     now: Duration,
     /// The hosts that an earlier run of the agent has heard from, until the successors are set.
-    pub(super) remembered: BTreeSet<IpAddr>,
+    pub(super) remembered: Remembered,
     /// How much longer than by default a host may be silent.
     pub(super) patience: Duration,
     /// How many times longer than usual the routine intervals are.
@@ -133,8 +134,10 @@ impl Ring {
         for successor in successors {
             let entry = match old.iter().position(|entry| entry.successor == successor) {
                 Some(position) => old.swap_remove(position),
-                None if remembered.contains(&successor.primary) => Entry { successor, host: Host::remembered() },
-                None => Entry { successor, host: Host::default() },
+                None => {
+                    let host = remembered.get(&successor.primary).copied().map(Host::remembered).unwrap_or_default();
+                    Entry { successor, host }
+                }
             };
             self.entries.push(entry);
         }
@@ -283,9 +286,11 @@ impl Ring {
     }
 
     /// Returns the hosts from which the next run of the agent should expect echo replies.
-    pub(super) fn expected_to_reply(&self) -> BTreeSet<IpAddr> {
+    pub(super) fn expected_to_reply(&self) -> Remembered {
+        let is_avoided =
+            |host: &Host| self.disconnected_since.is_some() && host.is_avoided(self.now, self.patience, false);
         let entries = self.entries.iter().filter(|entry| entry.host.is_worth_remembering());
-        entries.map(|entry| entry.successor.primary).chain(self.remembered.iter().copied()).collect()
+        entries.map(|entry| (entry.successor.primary, is_avoided(&entry.host))).chain(self.remembered.clone()).collect()
     }
 
     /// Returns the number of watched hosts that respond.
@@ -554,7 +559,7 @@ mod tests {
     #[test]
     fn host_that_died_during_a_restart_is_suspected() {
         let mut network = Network::new(1);
-        network.ring.remembered = [address(1)].into();
+        network.ring.remembered = [(address(1), false)].into();
         network.ring.set_successors(successors(&nodes(3), "n000"));
         assert_eq!(network.run(SECOND * 2, |_, _| None).suspicions[0].1.node, "n001");
         assert_eq!(network.ring.verdicts().silent, ["n001".to_owned()].into());

@@ -10,6 +10,7 @@ pub(crate) use pinger::Pinger;
 
 use crate::echo::Echo;
 use fairlead_proto::lock::MutexExt as _;
+use fairlead_proto::view::NamespacedName;
 use record::Record;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -29,6 +30,8 @@ pub(crate) struct Verdicts {
     pub dead: BTreeSet<String>,
     /// Whether this node has no server although it hears half of the cluster, so that it has to act by itself.
     pub is_without_servers: bool,
+    /// This node's pods that pass their probes again, while it acts by itself and a host is silent.
+    pub ready_pods: BTreeSet<NamespacedName>,
 }
 
 /// What the stream to the servers has told.

@@ -9,7 +9,10 @@ mod config;
 mod exchange;
 mod exec;
 mod http;
-pub mod pending_reports;
+/// The readiness reports of this node's pods.
+pub mod pending_reports {
+    pub use crate::view::pending_reports::PendingReports;
+}
 mod pod;
 mod schedule;
 mod starvation;

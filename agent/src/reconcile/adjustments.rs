@@ -6,11 +6,14 @@
 //!   added back for a few seconds as not ready, because resetting its connections needs their conntrack entries.
 //! - *Slow start* raises the weight of a newly ready endpoint in steps.
 //! - An endpoint on a *silent* host is marked as unreachable, as the servers would mark it if they are there.
+//! - A *recovered* endpoint is one of this node whose probes pass again, while no server can record that. It ranks like
+//!   a terminating one, and so before those on silent hosts.
 
 use crate::host_table::Verdicts;
 use crate::plan::closing::ClosingServices;
 use crate::plan::release::ReleasedEndpoints;
 use crate::plan::slow_start::SlowStartTracker;
+use fairlead_proto::model::annotations::ACTIVE_ENDPOINTS;
 use fairlead_proto::view::{NamespacedName, NodeView, ServiceView, UNREACHABLE_HOSTNAME, ViewChanges, is_unreachable};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -64,6 +67,9 @@ impl Adjustments {
     /// Takes the verdicts on the hosts, and returns the Services that have an endpoint where those have changed.
     pub fn set_verdicts(&mut self, view: &NodeView, verdicts: Verdicts) -> BTreeSet<NamespacedName> {
         let old = std::mem::replace(&mut self.verdicts, verdicts);
+        if old.ready_pods != self.verdicts.ready_pods {
+            return view.services.keys().cloned().collect();
+        }
         let silent = &old.silent ^ &self.verdicts.silent;
         let dead = &old.dead ^ &self.verdicts.dead;
         if silent.is_empty() && dead.is_empty() {
@@ -93,6 +99,28 @@ impl Adjustments {
                 endpoint.ready = false;
                 endpoint.serving = false;
                 endpoint.hostname.push_str(UNREACHABLE_HOSTNAME);
+                service.to_mut().endpoints.insert(&endpoint);
+            }
+        }
+        self.add_recovered(service)
+    }
+
+    fn add_recovered<'a>(&self, mut service: Cow<'a, ServiceView>) -> Cow<'a, ServiceView> {
+        if self.verdicts.ready_pods.is_empty() {
+            return service;
+        }
+        let item = service.item();
+        // Only a quorum may choose the single active endpoint.
+        if item.annotations.get(ACTIVE_ENDPOINTS).is_some_and(|active| active == "one") {
+            return service;
+        }
+        let endpoints = service.endpoints.clone();
+        for mut endpoint in endpoints.values() {
+            let is_unready = !endpoint.ready && !endpoint.terminating && endpoint.hostname.is_empty();
+            let pod = NamespacedName::new(&item.namespace, &endpoint.pod_name);
+            if is_unready && self.verdicts.ready_pods.contains(&pod) {
+                endpoint.serving = true;
+                endpoint.terminating = true;
                 service.to_mut().endpoints.insert(&endpoint);
             }
         }
@@ -134,5 +162,30 @@ impl Adjustments {
         let times =
             [self.slow_starts.next_step_at(self.now_ms), self.releases.next_expiry(), self.closing.next_expiry()];
         times.into_iter().flatten().min()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fairlead_proto::v1::{Endpoint, ServiceItem};
+
+    #[test]
+    fn recovered_pod_serves_unless_a_quorum_has_to_choose() {
+        let ready_pods = [NamespacedName::new("default", "recovered")].into();
+        let verdicts = Verdicts { silent: ["n1".to_owned()].into(), ready_pods, ..Verdicts::default() };
+        let adjustments = Adjustments { verdicts, ..Adjustments::default() };
+        for (active, expected) in [("tier", &["recovered"][..]), ("one", &[])] {
+            let annotations = [(ACTIVE_ENDPOINTS.to_owned(), active.to_owned())].into();
+            let item = ServiceItem { namespace: "default".into(), annotations, ..ServiceItem::default() };
+            let mut service = ServiceView::new(&item, Default::default());
+            for name in ["recovered", "unready"] {
+                let endpoint = Endpoint { address: "10.0.0.2".into(), pod_name: name.into(), ..Endpoint::default() };
+                service.endpoints.insert(&endpoint);
+            }
+            let adjusted = adjustments.avoid_silent_hosts(Cow::Owned(service));
+            let serving: Vec<_> = adjusted.endpoints.values().filter(|it| it.serving).map(|it| it.pod_name).collect();
+            assert_eq!(serving, expected);
+        }
     }
 }

@@ -19,7 +19,7 @@ const RESERVED_TABLES: [u32; 5] = [0, 252, 253, 254, 255];
 const ANNOUNCE_RATES: RangeInclusive<u32> = 5..=10_000;
 
 /// Starts the tasks, except in dry-run mode, and returns their connections to the sync stream.
-pub(super) fn start(
+pub(super) async fn start(
     config: &Config,
     options: &RunOptions,
     dataplane: &DataplaneQueries,
@@ -93,7 +93,7 @@ pub(super) fn start(
 
     let monitor_options = host_monitor::Options {
         conditions: conditions.clone(),
-        state_dir: Some(config.state_dir.clone()),
+        memory: Some(host_monitor::Memory::load(&config.state_dir).await),
         // A node in a namespace of its own is not a host that other nodes could check.
         sends_probes: options.monitor_hosts && namespace.is_none(),
     };

@@ -132,7 +132,7 @@ impl Startup {
             tasks.spawn_infallible("dns address", address.maintain(Some(host.reporter()), cancel.clone()));
         }
         let failover =
-            failover::start(&config, &options, &dataplane, &host.reporter(), &inventory, &mut tasks, &cancel);
+            failover::start(&config, &options, &dataplane, &host.reporter(), &inventory, &mut tasks, &cancel).await;
         let link = failover.link.clone();
         let ejections = failover.ejections.clone();
         let hook = failover::hook_context(&config, &dataplane, &failover, host.reporter());

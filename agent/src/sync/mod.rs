@@ -151,7 +151,6 @@ pub struct SyncClient {
     certificate: Arc<NodeCertificate>,
     shared: Arc<SharedView>,
     /// The probes' results that are waiting to be sent.
-    pod_reports: Arc<PendingReports>,
     dataplane: Arc<DataplaneQueries>,
     /// How far the reconcile loop has programmed the kernel.
     progress: watch::Receiver<Progress>,
@@ -191,7 +190,6 @@ impl SyncClient {
             greeting,
             certificate,
             shared,
-            pod_reports: Arc::default(),
             dataplane,
             progress,
             saver,
@@ -267,7 +265,7 @@ impl SyncClient {
     /// Returns the queue of pod reports that this task sends.
     #[must_use]
     pub fn pod_reports(&self) -> Arc<PendingReports> {
-        self.pod_reports.clone()
+        self.shared.pod_reports.clone()
     }
 
     /// Maintains a stream to one of the servers until cancelled.

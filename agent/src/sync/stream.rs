@@ -104,7 +104,7 @@ impl SyncClient {
         };
 
         // This server may not have received what was sent on earlier streams, so every report is due again.
-        self.pod_reports.resend_all();
+        self.shared.pod_reports.resend_all();
         self.workload_report.resend();
         self.channel.send_replace(Some(channel));
         self.progress.mark_changed();
@@ -159,8 +159,8 @@ impl SyncClient {
                 Ok(()) = owns_addresses.changed() => heartbeat = self.heartbeats(*owns_addresses.borrow_and_update()),
 
                 // The probes have new results for pods.
-                () = self.pod_reports.changed() => {
-                    let pods = self.pod_reports.take_unsent(MAX_PODS_PER_REPORT);
+                () = self.shared.pod_reports.changed() => {
+                    let pods = self.shared.pod_reports.take_unsent(MAX_PODS_PER_REPORT);
                     if !pods.is_empty() {
                         stream.sender.send(Kind::PodStatus(PodStatusReport { pods })).await?;
                     }

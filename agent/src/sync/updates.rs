@@ -37,7 +37,10 @@ impl SyncClient {
         sender.start_spans(&mut parts, &self.greeting.hello.node_name);
         self.shared.apply_update(&parts)?;
         // Saving comes before publishing, so that a restart cannot roll the kernel back to an older view.
-        self.saver.save(&self.cluster, parts).await;
+        // The drain of a shutdown ends with the next boot, at which there may be no server to say so.
+        if !self.failover.link.is_shutting_down() {
+            self.saver.save(&self.cluster, parts).await;
+        }
         let version = self.shared.publish();
         sender.expect_version(version);
         // The current progress may already call for an answer, such as a failure that persists. Otherwise the stream

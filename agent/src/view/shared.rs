@@ -4,6 +4,7 @@
 
 use crate::host_table::{HostTable, Pinger};
 use crate::plan::NodeFacts;
+use crate::view::pending_reports::PendingReports;
 use crate::view::subscription::{Interest, Subscriber};
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::{NodeDelta, Pod, Welcome};
@@ -25,6 +26,8 @@ pub struct SharedView {
     patience_ms: AtomicU32,
     /// Fills [`Self::hosts`].
     pub(crate) pinger: Pinger,
+    /// What the probes say of this node's pods, which the view learns only through a server.
+    pub(crate) pod_reports: Arc<PendingReports>,
     /// See [`Self::follow_policy`].
     policy: watch::Sender<Option<PolicyView>>,
 }
@@ -74,6 +77,7 @@ impl SharedView {
             version: watch::Sender::new(0),
             patience_ms: AtomicU32::new(0),
             pinger: Pinger::new(),
+            pod_reports: Arc::default(),
             policy,
         }
     }

@@ -1,5 +1,6 @@
 """Two hosts, of which the one with the only server dies, and hosts that die while nobody watches."""
 
+import signal
 import time
 
 from deploy.harness.case import differs
@@ -30,12 +31,8 @@ def pair(lab):
     samplers = [Sampler(*target, SERVICE_PORT, protocol) for target in targets for protocol in ("TCP", "UDP")]
 
     def expect_served(name, node):
-        since = time.monotonic()
-
-        def problems(sampler):
-            return differs([it.backend or it.error for it in sampler.attempts(since)[-STREAK:]], [node.name] * STREAK)
-
-        lab.eventually(name, lambda: [f"{it.name}: {problem}" for it in samplers for problem in problems(it)], 40)
+        for sampler in samplers:
+            expect_streak(lab, name, sampler, node)
 
     expect_served("the primary serves", primary)
     if lab.case.mode == "ipvs":
@@ -61,6 +58,46 @@ def pair(lab):
     for process in (primary.server, primary.agent):
         process.start()
     expect_served("the primary takes its clients back", primary)
+
+
+@scenario("pair-restarts", "the survivor was shut down first, and restarts later", nodes=2, excluded=NOT_IN_IPVS)
+def pair_restarts(lab):
+    primary, backup = lab.nodes
+    lab.start(server_hosts=[primary.host])
+    set_priority(primary, 1)
+    lab.expect_endpoints("only the primary is active", [primary])
+    lab.create_pool()
+    address = lab.create_load_balancer()[4]
+    lab.cluster.program_a_change()
+    backup.agent.send_signal(signal.SIGUSR1)
+    backup.agent.wait(60)
+    backup.host.shell("nft flush ruleset")
+    lab.cut(primary, carrier=True)
+    for process in (primary.agent, primary.server):
+        process.kill()
+    backup.agent.start()
+    outside = Sampler(lab.client, address, SERVICE_PORT, "TCP")
+    expect_streak(lab, "it serves after its boot", outside, backup)
+
+    backup.agent.stop()
+    backup.agent.start()
+    lab.require("the agent", lambda: differs(lab.metric(backup, "fairlead_agent_host_suspicions_total"), 1))
+    remembered = (backup.agent.state / "responding-hosts").read_text()
+    lab.expect("it remembers the silence", differs(remembered, f"{primary.ip[4]} silent\n"))
+    expect_streak(lab, "it serves after a restart", outside, backup)
+    lab.reconnect(primary)
+    for process in (primary.server, primary.agent):
+        process.start()
+    expect_streak(lab, "the primary takes its clients back", outside, primary)
+
+
+def expect_streak(lab, name, sampler, node):
+    since = time.monotonic()
+
+    def problems():
+        return differs([it.backend or it.error for it in sampler.attempts(since)[-STREAK:]], [node.name] * STREAK)
+
+    lab.eventually(f"{name}: {sampler.name}", problems, 40)
 
 
 @scenario("dies-unwatched", "a host without TCP endpoints dies while the other agents restart", excluded=NOT_IN_IPVS)

@@ -45,6 +45,11 @@ impl PendingReports {
         inner.unsent.remove(name);
     }
 
+    pub(crate) fn ready_pods(&self) -> BTreeSet<NamespacedName> {
+        let inner = self.inner.locked();
+        inner.reports.iter().filter(|(_, report)| report.ready).map(|(name, _)| name.clone()).collect()
+    }
+
     /// Marks every report unsent.
     pub fn resend_all(&self) {
         let mut inner = self.inner.locked();
