@@ -184,7 +184,7 @@ class FeatureTrial(Trial):
         """The nodes see only TCP connections fail, and an outside client's only once they arrive."""
         if self.plan.protocol != "TCP":
             return
-        if self._is_failing(SURVIVOR):
+        if self._is_failing(SURVIVOR) and not self.lab.case.in_vm:
             self._eventually("top shows the failures", lambda: [] if self._top()["failed"] else ["it shows none"])
         is_seen = self.plan.fault.variant != "gateway" and self.plan.pool == "Layer2"
         if self._is_failing(SURVIVOR) or (is_seen and self._is_failing(OUTSIDE)):
@@ -223,5 +223,9 @@ class FeatureTrial(Trial):
         return {"total": sum(row["connections"] for row in rows), "failed": failed}
 
     def _top_problems(self):
+        if self.lab.case.in_vm:
+            # The counters need nftables, which that kernel lacks.
+            report = json.loads(self.lab.case.report("top", "--once").stdout)
+            return [] if report["uncountedNodes"] else ["top does not say that connections go uncounted"]
         counts = self._top()
         return [] if counts["total"] and not counts["failed"] else [str(counts)]
