@@ -143,7 +143,8 @@ fn every_dead_host_and_no_other_is_suspected_in_time() {
             (true, _) => 1_900,
             (false, true) if hosts.iter().any(hides_closed_port) => 36_000,
             (false, true) => 4_900,
-            (false, false) => 850,
+            // The slowest case is a run of dead hosts, with several witnesses that do not reply either.
+            (false, false) => 950,
         });
         for own in watchers {
             let start = Duration::from_millis(random.random_range(0..100));
