@@ -99,6 +99,8 @@ pub struct Holder {
     claim: Option<Claim>,
     /// When that arrived. Equal to `since` until there is one.
     claimed_at: Duration,
+    /// The same without repeated announcements, which a holder also sends while it receives nothing.
+    answered_at: Duration,
     /// Since when its claims have not been [`Fitness::Fit`].
     unfit_since: Option<Duration>,
     servers: Servers,
@@ -117,7 +119,15 @@ enum Servers {
 
 impl Holder {
     pub fn new(node: NodeId, now: Duration) -> Self {
-        Self { node, since: now, claim: None, claimed_at: now, unfit_since: None, servers: Servers::NotAsked }
+        Self {
+            node,
+            since: now,
+            claim: None,
+            claimed_at: now,
+            answered_at: now,
+            unfit_since: None,
+            servers: Servers::NotAsked,
+        }
     }
 
     /// Returns the last claim, or `None` if the holder has not been heard.
@@ -137,6 +147,9 @@ impl Holder {
 
     /// Records a claim of the holder.
     pub fn hear(&mut self, claim: Claim, now: Duration) {
+        if self.claim.is_none() || !claim.is_announcement {
+            self.answered_at = now;
+        }
         self.claim = Some(claim);
         self.claimed_at = now;
         let is_unfit = claim.signature.is_some_and(|signature| signature.fitness != Fitness::Fit);
@@ -164,7 +177,8 @@ impl Holder {
         // The evidence covers all of the holder's addresses. Silence from before its last claim of this one is refuted.
         let unclaimed = now.saturating_sub(self.claimed_at);
         let host_silence = evidence.host_silence.unwrap_or_default().min(unclaimed).saturating_sub(evidence.patience);
-        let unanswered = evidence.unanswered.min(unclaimed).saturating_sub(evidence.patience);
+        let since_answer = now.saturating_sub(self.answered_at);
+        let unanswered = evidence.unanswered.min(since_answer).saturating_sub(evidence.patience);
 
         let has_host_responded = evidence.host_heard_at.is_some_and(|at| at > self.since);
         if self.claim.is_none() && !has_host_responded {
