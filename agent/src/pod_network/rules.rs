@@ -388,12 +388,15 @@ mod tests {
             let nodes = ["10.0.0.1/24", "10.0.0.2/24", "10.1.0.3/24"];
             let [before, after] =
                 [2, 3].map(|count| table(&plan_for(transport, &nodes[..count], |_, _| {}), &Host::default()));
-            let expected = "add element inet t ip-pods { 10.244.2.0/24 }\n\
-                            add element inet t ip6-pods { fd00:244:0:2::/64 }\n\
-                            add element inet t ip-nodes { 10.1.0.3 }\n";
+            let expected = [
+                "add element inet t ip-nodes { 10.1.0.3 }",
+                "add element inet t ip-pods { 10.244.2.0/24 }",
+                "add element inet t ip6-pods { fd00:244:0:2::/64 }",
+            ];
             let script = after.script_after(TableId { family: TableFamily::Inet, name: "t" }, Some(&before));
-            let rest = script.strip_prefix(expected).expect(&script);
-            assert!(rest.lines().all(|line| line.starts_with("add element") && line.contains("-gateways")), "{rest}");
+            assert!(script.lines().all(|line| line.starts_with("add element")), "{script}");
+            let without_gateways: Vec<_> = script.lines().filter(|line| !line.contains("-gateways")).collect();
+            assert_eq!(without_gateways, expected);
         }
     }
 }

@@ -366,7 +366,8 @@ async fn detects_podman_health_change_without_event() {
 async fn missing_ports_are_a_problem_only_for_running_containers() {
     let (dir, engine) = (tempfile::tempdir().unwrap(), mock_engine(json!({})));
     let without_ports = |state: &str| {
-        let (summary, mut inspected) = container(state, &json!({"fairlead.io/name": "web"}), state, "t1");
+        let labels = json!({"fairlead.io/name": "web", "fairlead.io/port": "80"});
+        let (summary, mut inspected) = container(state, &labels, state, "t1");
         inspected["NetworkSettings"]["Ports"] = json!({});
         (summary, inspected)
     };
