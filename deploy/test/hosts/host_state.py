@@ -45,5 +45,6 @@ def named_objects(host, in_vm):
     found = [line.strip() for line in host.shell("; ".join(commands)).stdout.splitlines() if _OUR_NAMES.search(line)]
     if in_vm:
         found += host.run("ipvsadm", "--save", "--numeric").stdout.splitlines()
-        found += [line for line in host.run("ipvsadm", "--list", "--timeout").stdout.splitlines() if ": 900 " not in line]
+        timeouts = host.run("ipvsadm", "--list", "--timeout").stdout.splitlines()
+        found += [line for line in timeouts if ": 900 " not in line]
     return found
