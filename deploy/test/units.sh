@@ -32,6 +32,20 @@ for unit in fairlead-server fairlead-agent fairlead-dns-standby; do
   fi
 done
 
+# Whichever early target waits for the network on a host, the units add no ordering cycle to its boot.
+for early in local-fs sysinit sockets paths; do
+  units=$root/$early
+  mkdir -p "$units"/{multi-user.target.wants,"$early.target.d"}
+  cp deploy/systemd/fairlead-* "$units"
+  for unit in deploy/systemd/fairlead-*; do ln -s "../${unit##*/}" "$units/multi-user.target.wants/"; done
+  printf '[Unit]\nWants=network-online.target\nAfter=network-online.target\n' > "$units/$early.target.d/network.conf"
+  said=$(SYSTEMD_UNIT_PATH=$units:/usr/lib/systemd/system systemd-analyze verify --man=no multi-user.target 2>&1) || true
+  if grep 'ordering cycle\|Found dependency' <<< "$said"; then
+    echo "there is an ordering cycle if $early.target waits for the network"
+    failed=1
+  fi
+done
+
 # What makes users and files is understood too.
 install -D -m 644 deploy/systemd/fairlead.sysusers "$root/usr/lib/sysusers.d/fairlead.conf"
 install -D -m 644 deploy/systemd/fairlead.tmpfiles "$root/usr/lib/tmpfiles.d/fairlead.conf"
