@@ -61,7 +61,7 @@ use fairlead_proto::v1::{
 };
 use fairlead_server_dns as dns;
 use futures::future::BoxFuture;
-use startup::{Listeners, TlsContext, consensus_config, load_or_join};
+use startup::{Listeners, OptionalSocket, TlsContext, consensus_config, load_or_join};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot, watch};
@@ -160,11 +160,10 @@ async fn serve(
         "grpc",
         grpc::run_server(clients, routes, grpc::Limits::CLIENTS.within(Port::Grpc), serving.clone()),
     );
-    let https = tls_context.http_listener("https", listeners.https, config.listen_https, Port::Rest)?;
-    tasks.spawn("https", http::run_server(https, api_router, api_limits, serving.clone()));
+    tasks.spawn("https", tls_context.serve_http(listeners.https, Port::Rest, api_router, api_limits, serving.clone()));
     let metrics = metrics_router(&config, &tls_context, &consensus, &nodes);
-    let listener = tls_context.http_listener("metrics", listeners.metrics, config.listen_metrics, Port::Metrics)?;
-    tasks.spawn("metrics", http::run_server(listener, metrics, Limits::METRICS, serving.clone()));
+    let metrics = tls_context.serve_http(listeners.metrics, Port::Metrics, metrics, Limits::METRICS, serving.clone());
+    tasks.spawn("metrics", metrics);
     if let Some(certificates) = &tls_context.certificates {
         tasks.spawn_infallible("certificates", certificates.clone().run(consensus.clone(), proposer, serving.clone()));
     }
@@ -425,10 +424,16 @@ fn serve_dns(
         stale: config.dns_stale,
         max_stale: options.dns_max_stale.unwrap_or(defaults.max_stale),
     };
-    let listeners = dns::Listeners::open(config.listen, dns::Role::Server)?;
+    let socket =
+        OptionalSocket::new("--listen-dns", config.listen, dns::Listeners::open(config.listen, dns::Role::Server));
     let zone = ReplicatedZone::new(dns::zone::Zone::new(&config.zone, config.ttl_seconds)?);
     let (consensus_tx, consensus_rx) = watch::channel(None);
     let source = Arc::new(ConsensusSource::new(zone.clone(), consensus_rx));
-    tasks.spawn("dns", dns::Server::new(listeners, &config, options.dns.clone(), source).serve(serving.clone()));
+    let (options, serving) = (options.dns.clone(), serving.clone());
+    tasks.spawn("dns", async move {
+        let bind = |address| std::future::ready(dns::Listeners::open(address, dns::Role::Server));
+        let Some(listeners) = socket.wait(bind, &serving).await else { return Ok(()) };
+        dns::Server::new(listeners, &config, options, source).serve(serving).await
+    });
     Ok((zone, consensus_tx))
 }

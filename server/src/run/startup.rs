@@ -17,6 +17,11 @@ use fairlead_proto::tls::{self, Transport};
 use fairlead_proto::v1::JoinRequest;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// The pause between two attempts to bind an [`OptionalSocket`].
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The certificates and the audit log. Both are `None` on a plaintext server.
 #[derive(Default)]
@@ -66,19 +71,22 @@ impl TlsContext {
         self.certificates.as_ref().map_or(Security::Plain, |certificates| certificates.security(Purpose::Client))
     }
 
-    pub(super) fn http_listener(
+    /// Returns the task that serves HTTP on `socket`, as soon as that is bound.
+    pub(super) fn serve_http(
         &self,
-        name: &'static str,
-        listener: ListenSocket,
-        address: SocketAddr,
+        socket: OptionalSocket<ListenSocket>,
         port: crate::runtime::open_files::Port,
-    ) -> Result<HttpListener, ServerError> {
+        router: axum::Router,
+        limits: crate::http::Limits,
+        cancel: CancellationToken,
+    ) -> impl Future<Output = std::io::Result<()>> + use<> {
         let revocations = self.certificates.as_ref().map(|certificates| certificates.revocations());
-        HttpListener::for_port(listener, self.security(), revocations, port).map_err(|error| ServerError::Listen {
-            face: name,
-            address,
-            error,
-        })
+        let security = self.security();
+        async move {
+            let Some(socket) = socket.wait(ListenSocket::open, &cancel).await else { return Ok(()) };
+            let listener = HttpListener::for_port(socket, security, revocations, port)?;
+            crate::http::run_server(listener, router, limits, cancel).await
+        }
     }
 }
 
@@ -134,18 +142,47 @@ pub(super) async fn load_or_join(
     Ok(Some(joined))
 }
 
+/// A socket that neither the quorum nor the agents need. The server starts even if its port is taken, or its address is not
+/// up yet.
+pub(super) struct OptionalSocket<T> {
+    address: SocketAddr,
+    bound: Option<T>,
+}
+
+impl<T> OptionalSocket<T> {
+    /// Takes the result of the first attempt to bind `address`, which comes from `flag`.
+    pub(super) fn new(flag: &str, address: SocketAddr, first_attempt: Result<T, impl std::fmt::Display>) -> Self {
+        if let Err(error) = &first_attempt {
+            tracing::error!(%error, %address, "cannot open {flag}; retrying");
+        }
+        Self { address, bound: first_attempt.ok() }
+    }
+
+    /// Returns the socket once `bind` has succeeded, or `None` if cancelled before that.
+    pub(super) async fn wait<E, F>(mut self, bind: fn(SocketAddr) -> F, cancel: &CancellationToken) -> Option<T>
+    where
+        F: Future<Output = Result<T, E>>,
+    {
+        while self.bound.is_none() {
+            cancel.run_until_cancelled(tokio::time::sleep(BIND_RETRY_INTERVAL)).await?;
+            self.bound = bind(self.address).await.ok();
+        }
+        self.bound
+    }
+}
+
 pub(super) struct Listeners {
     pub(super) grpc: ListenSocket,
-    pub(super) https: ListenSocket,
-    pub(super) metrics: ListenSocket,
+    pub(super) https: OptionalSocket<ListenSocket>,
+    pub(super) metrics: OptionalSocket<ListenSocket>,
 }
 
 impl Listeners {
     pub(super) async fn open(config: &Config) -> Result<Self, ServerError> {
         Ok(Self {
             grpc: listen("grpc", config.listen_grpc).await?,
-            https: listen("https", config.listen_https).await?,
-            metrics: listen("metrics", config.listen_metrics).await?,
+            https: listen_if_possible("--listen-https", config.listen_https).await,
+            metrics: listen_if_possible("--listen-metrics", config.listen_metrics).await,
         })
     }
 
@@ -154,12 +191,20 @@ impl Listeners {
         Addresses {
             https: advertise::https_address(config, grpc_address).unwrap_or_default(),
             metrics: advertise::advertised_address(
-                self.metrics.local_addr().unwrap_or(config.listen_metrics),
+                self.metrics
+                    .bound
+                    .as_ref()
+                    .and_then(|socket| socket.local_addr().ok())
+                    .unwrap_or(config.listen_metrics),
                 grpc_address,
             ),
             dns: advertise::advertised_address(config.listen_dns, grpc_address),
         }
     }
+}
+
+async fn listen_if_possible(flag: &str, address: SocketAddr) -> OptionalSocket<ListenSocket> {
+    OptionalSocket::new(flag, address, ListenSocket::open(address).await)
 }
 
 pub(super) async fn listen(name: &'static str, address: SocketAddr) -> Result<ListenSocket, ServerError> {
