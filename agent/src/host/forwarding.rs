@@ -42,6 +42,7 @@ impl Forwarding {
     pub fn read(network: &Network) -> Self {
         let addresses = network.addresses.iter().filter(|address| address.net.addr().is_ipv4());
         let names = addresses.filter_map(|address| network.name(address.interface)).filter(|name| *name != "lo");
+        let names = names.filter(|name| !is_closed_by_engine(name));
         Self {
             ipv4_all: sysctl::is_on("ipv4/ip_forward"),
             ipv4_disabled: names.filter(|name| sysctl::read(&ipv4_path(name)) == Some(0)).map(str::to_owned).collect(),
@@ -114,6 +115,11 @@ impl EnabledForwarding {
         }
         Ok(())
     }
+}
+
+/// Returns whether an interface is the bridge of an internal network of podman's, which must go on not forwarding.
+pub(super) fn is_closed_by_engine(interface: &str) -> bool {
+    interface.starts_with("podman") && sysctl::read(&ipv4_path(interface)) == Some(0)
 }
 
 fn ipv4_path(interface: &str) -> String {

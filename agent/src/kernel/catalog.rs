@@ -37,9 +37,22 @@ pub(crate) struct ChainGroup {
     pub families: &'static [Family],
 }
 
-/// Accepts Service traffic ahead of the host's firewall.
-pub(crate) const ACCEPT_CHAINS: ChainGroup =
-    ChainGroup { table: "filter", names: &[ACCEPT_CHAIN], built_in: &["INPUT", "FORWARD"], families: &Family::ALL };
+/// Accepts the Service traffic between containers ahead of the rules that isolate their engine's networks.
+pub(crate) const ACCEPT_LOCAL_CHAIN: &str = "FAIRLEAD-ACCEPT-LOCAL";
+/// Accepts the containers' Service traffic that no rule of the host has decided on.
+pub(crate) const ACCEPT_LAST_CHAIN: &str = "FAIRLEAD-ACCEPT-LAST";
+/// Accepts Service traffic in the host's firewall.
+pub(crate) const ACCEPT_CHAINS: ChainGroup = ChainGroup {
+    table: "filter",
+    names: &[ACCEPT_CHAIN, ACCEPT_LOCAL_CHAIN, ACCEPT_LAST_CHAIN],
+    built_in: &["INPUT", "FORWARD"],
+    families: &Family::ALL,
+};
+
+pub(crate) const CONFINED_CHAIN: &str = "FAIRLEAD-CONFINED";
+/// Closes the ways around the host's forwarding rules to the containers that those rules confine.
+pub(crate) const CONFINED_CHAINS: ChainGroup =
+    ChainGroup { table: "mangle", names: &[CONFINED_CHAIN], built_in: &["INPUT", "OUTPUT"], families: &Family::ALL };
 
 pub(crate) const DOCKER_RAW_CHAIN: &str = "FAIRLEAD-PODS";
 /// Accepts packets for the pods ahead of the rules with which Docker 28 protects an older network.
@@ -74,8 +87,15 @@ pub(crate) const BRIDGE_CHAINS: ChainGroup = ChainGroup {
     families: &Family::ALL,
 };
 
-pub(crate) const CHAIN_GROUPS: [&ChainGroup; 6] =
-    [&ACCEPT_CHAINS, &DOCKER_RAW_CHAINS, &DNS_CHAINS, &HANDOFF_CHAINS, &PROBES_CHAINS, &BRIDGE_CHAINS];
+pub(crate) const CHAIN_GROUPS: [&ChainGroup; 7] = [
+    &ACCEPT_CHAINS,
+    &CONFINED_CHAINS,
+    &DOCKER_RAW_CHAINS,
+    &DNS_CHAINS,
+    &HANDOFF_CHAINS,
+    &PROBES_CHAINS,
+    &BRIDGE_CHAINS,
+];
 
 /// Returns whether an iptables chain is listed here, and therefore belongs to no data plane.
 pub(crate) fn has_chain(name: &str) -> bool {

@@ -19,7 +19,7 @@ pub const BUILT_IN: [&str; 2] = ["INPUT", "FORWARD"];
 #[must_use]
 pub fn plan(listed: &str, wanted: &[&str], chain_prefix: &str) -> String {
     let listing = Listing(listed.to_owned());
-    let chain = chain(&listing, wanted, chain_prefix, Vec::new());
+    let chain = chain(&listing, wanted, chain_prefix, Vec::new(), Vec::new());
     restore_input(&ACCEPT_CHAINS, &listing, chain.as_slice())
 }
 
@@ -60,8 +60,29 @@ pub(super) fn docker_raw_chain(listing: &Listing, subnets: &[IpNet]) -> Option<C
     })
 }
 
-/// Returns the chain that [`plan`] installs, with `more_rules` at its end, or `None` if no built-in chain needs it.
-pub(super) fn chain(listing: &Listing, wanted: &[&str], chain_prefix: &str, more_rules: Vec<String>) -> Option<Chain> {
+fn has_bits(bits: u32) -> String {
+    format!("-m connmark --mark {bits:#x}/{bits:#x}")
+}
+
+/// Returns the match for the connections of Services and of the pod network.
+pub(super) fn is_admitted() -> String {
+    has_bits(ADMITTED_FLOW_MARK)
+}
+
+/// Returns the rule that spares all other traffic the rest of a chain.
+pub(super) fn skip_others() -> String {
+    format!("-m connmark ! --mark {ADMITTED_FLOW_MARK:#x}/{ADMITTED_FLOW_MARK:#x} -j RETURN")
+}
+
+/// Returns the chain that [`plan`] installs, or `None` if no built-in chain needs it. `exemptions` apply to new
+/// connections, and `more_rules` to the packets that are not Service traffic.
+pub(super) fn chain(
+    listing: &Listing,
+    wanted: &[&str],
+    chain_prefix: &str,
+    exemptions: Vec<String>,
+    more_rules: Vec<String>,
+) -> Option<Chain> {
     let position = Position::BeforeForeignRules { chain_prefix: Some(chain_prefix.to_owned()) };
     let mut jumps = Vec::new();
     for from in BUILT_IN.into_iter().filter(|built_in| wanted.contains(built_in)) {
@@ -76,13 +97,14 @@ pub(super) fn chain(listing: &Listing, wanted: &[&str], chain_prefix: &str, more
     if jumps.is_empty() {
         return None;
     }
-    let has_bits = |bits: u32| format!("-m connmark --mark {bits:#x}/{bits:#x}");
-    let mut rules = vec![
-        format!("{} -j ACCEPT", has_bits(ADMITTED_FLOW_MARK)),
-        // Connections that are older than an upgrade from 0.3.0. A foreign one has passed the firewall already.
-        format!("{} -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT", has_bits(SERVICE_FLOW_MARK)),
-    ];
-    rules.extend(more_rules);
+    let accept_all = format!("{} -j ACCEPT", is_admitted());
+    // This mark includes connections that are older than an upgrade from 0.3.0. A foreign one has passed the firewall already.
+    let accept_known = format!("{} -m conntrack --ctstate RELATED,ESTABLISHED -j ACCEPT", has_bits(SERVICE_FLOW_MARK));
+    let rules = if exemptions.is_empty() {
+        [vec![accept_all, accept_known], more_rules].concat()
+    } else {
+        [vec![accept_known], more_rules, vec![skip_others()], exemptions, vec![accept_all]].concat()
+    };
     Some(Chain { name: ACCEPT_CHAIN, rules, jumps })
 }
 

@@ -1,17 +1,18 @@
 //! Keeps the rules that `accept` and `isolation` plan in the host's tables, in the calling thread's network namespace.
 
 use crate::host::Options;
+use crate::host::firewall::containers::{self, Bridges};
 use crate::host::firewall::{accept, isolation};
-use crate::host::netlink_error;
+use crate::host::{is_engine_bridge_name, netlink_error};
 use crate::kernel::KernelError;
-use crate::kernel::catalog::{ACCEPT_CHAINS, DOCKER_RAW_CHAINS, PODS_TABLE};
-use crate::kernel::keeper::{self, ChainKeeper, IptablesTable, TableFamily, TableId};
-use crate::kernel::linux::RouteSocket;
+use crate::kernel::catalog::{ACCEPT_CHAINS, CONFINED_CHAINS, DOCKER_RAW_CHAINS, PODS_TABLE};
+use crate::kernel::keeper::{self, Chain, ChainKeeper, IptablesTable, Listing, TableFamily, TableId};
+use crate::kernel::linux::{RouteSocket, run};
 use crate::plan::Family;
 use crate::plan::host::ACCEPT_CHAIN;
 use fairlead_proto::model::pod_network::BRIDGE;
 use ipnet::IpNet;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 pub(super) struct AcceptChains {
     options: Options,
@@ -19,6 +20,10 @@ pub(super) struct AcceptChains {
     keepers: BTreeMap<String, ChainKeeper>,
     /// The same for the `raw` tables.
     raw_keepers: BTreeMap<String, ChainKeeper>,
+    /// The same for the chain of confined containers; `None` until that of an earlier run has been dealt with.
+    confined_keepers: Option<BTreeMap<Family, ChainKeeper>>,
+    /// The container engines' bridges at the last sync.
+    pub bridges: BTreeSet<String>,
     /// Until this run has programmed the data plane, that of an earlier version may mark connections in its own way. A
     /// chain that exists then keeps its rules.
     pub is_data_plane_current: bool,
@@ -26,7 +31,14 @@ pub(super) struct AcceptChains {
 
 impl AcceptChains {
     pub fn new(options: Options) -> Self {
-        Self { options, keepers: BTreeMap::new(), raw_keepers: BTreeMap::new(), is_data_plane_current: false }
+        Self {
+            options,
+            keepers: BTreeMap::new(),
+            raw_keepers: BTreeMap::new(),
+            confined_keepers: None,
+            bridges: BTreeSet::new(),
+            is_data_plane_current: false,
+        }
     }
 
     /// Returns the first error. One failure does not keep the other tables from being updated. Blocks.
@@ -36,11 +48,26 @@ impl AcceptChains {
         self.keepers.retain(|program, _| tables.iter().any(|table| table.program() == *program));
         // A kernel that cannot be asked has no nftables, and so no pod network.
         let has_pods = keeper::table_exists(TableId { family: TableFamily::Inet, name: PODS_TABLE }).unwrap_or(false);
+        self.bridges = engine_bridges()?;
         let mut result = Ok(());
         for table in tables {
             result = result.and(self.sync_table(table, has_pods));
         }
         result.and(self.sync_raw_tables(has_pods)).and(isolation::sync(self.options.manage_firewall))
+    }
+
+    /// Installs the chain of confined containers in these families, and removes it from the other.
+    pub fn sync_confined(&mut self, wanted: &BTreeMap<Family, Chain>) -> Result<(), KernelError> {
+        if !self.confined_keepers.as_ref().is_some_and(|keepers| keepers.keys().eq(wanted.keys())) {
+            keeper::remove_chains_except(&CONFINED_CHAINS, |table| wanted.contains_key(&table.family))?;
+        }
+        let keepers = self.confined_keepers.get_or_insert_default();
+        keepers.retain(|family, _| wanted.contains_key(family));
+        for (&family, chain) in wanted {
+            let new = || ChainKeeper::new(&self.options.inventory, &CONFINED_CHAINS, keeper::default_iptables(family));
+            keepers.entry(family).or_insert_with(new).sync(std::slice::from_ref(chain))?;
+        }
+        Ok(())
     }
 
     fn sync_raw_tables(&mut self, has_pods: bool) -> Result<(), KernelError> {
@@ -70,9 +97,12 @@ impl AcceptChains {
         let Ok(listing) = keeper.list() else { return Ok(()) };
 
         let has_ipv6_pods = table.family == Family::V6 && nix::net::if_::if_nametoindex(BRIDGE).is_ok();
-        let mut more_rules = if has_ipv6_pods { accept::ipv6_bridge_rules(&listing) } else { Vec::new() };
-        more_rules.extend(has_pods.then(accept::untracked_tunnel_rule));
-        let mut chain = accept::chain(&listing, opened, &self.options.chain_prefix, more_rules);
+        let last_rules = if has_ipv6_pods { accept::ipv6_bridge_rules(&listing) } else { Vec::new() };
+        let bridges = Bridges::new(self.bridges.clone(), &docker_rules(&program, &listing));
+        self.bridges.clone_from(&bridges.all);
+        let exemptions = containers::exemptions(&listing, &bridges, table.family);
+        let more_rules = Vec::from_iter(has_pods.then(accept::untracked_tunnel_rule));
+        let mut chain = accept::chain(&listing, opened, &self.options.chain_prefix, exemptions, more_rules);
         let installed_rules = listing.rules(ACCEPT_CHAIN);
         if let Some(chain) = &mut chain
             && !self.is_data_plane_current
@@ -80,7 +110,9 @@ impl AcceptChains {
         {
             chain.rules = installed_rules.into_iter().map(str::to_owned).collect();
         }
-        let has_changed = keeper.sync_from(listing, chain.as_slice())?;
+        let later = chain.as_ref().map(|first| containers::later_chains(&listing, &bridges, first, last_rules));
+        let chains: Vec<Chain> = chain.into_iter().chain(later.unwrap_or_default()).collect();
+        let has_changed = keeper.sync_from(listing, &chains)?;
         if has_changed {
             tracing::info!(program, chain = ACCEPT_CHAIN, "updated the host's firewall");
         }
@@ -98,6 +130,26 @@ impl AcceptChains {
             &accept::BUILT_IN
         }
     }
+}
+
+/// Returns the bridges that have a name which a container engine would choose.
+fn engine_bridges() -> Result<BTreeSet<String>, KernelError> {
+    let links = RouteSocket::open().and_then(|mut socket| socket.links());
+    let links = links.map_err(|source| netlink_error("reading the containers' bridges", source))?;
+    let bridges = links.into_values().filter(|link| link.kind == "bridge" && is_engine_bridge_name(&link.name));
+    Ok(bridges.map(|link| link.name).collect())
+}
+
+/// Lists those of Docker's chains that name its bridges and are in use.
+fn docker_rules(program: &str, listing: &Listing) -> String {
+    let mut rules = String::new();
+    // Each chain is reached from FORWARD or from an earlier one.
+    for chain in containers::DOCKER_CHAINS {
+        if listing.0.contains(chain) || rules.contains(chain) {
+            rules += &run(None, program, &["-w", "5", "-S", chain], "").unwrap_or_default();
+        }
+    }
+    rules
 }
 
 /// Returns the subnets of Docker's bridge for the pod network.

@@ -6,13 +6,16 @@
 
 pub mod accept;
 mod accept_chains;
+mod confinement;
+mod containers;
 pub(crate) mod isolation;
 pub mod probes;
 pub(super) mod programs;
 
-use crate::host::Options;
+use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::host::conditions::{self, FIREWALL, Reporter};
 use crate::host::usage::Usage;
+use crate::host::{Options, forwarding};
 use crate::kernel::linux::{ConntrackSocket, NftablesWatch, in_namespace, spawn_in_namespace};
 use crate::kernel::time_budget::TimeBudget;
 use crate::kernel::{KernelError, catalog, keeper};
@@ -20,12 +23,12 @@ use crate::last_error::LastError;
 use crate::plan::published::PublishedPort;
 use accept_chains::AcceptChains;
 use fairlead_proto::lock::MutexExt as _;
-use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::HostConditionState;
 use probes::Context;
 use programs::Rules;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::net::SocketAddr;
+use std::sync::{Arc, LazyLock, Mutex};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until};
@@ -83,7 +86,10 @@ impl Firewall {
             if input.wait_for(|(_, context)| context.is_some()).await.is_ok() {
                 self.retire_former_mark().await;
                 let changes = watch::Sender::new(());
-                tokio::join!(self.accept_chain_loop(&changes), self.check_loop(input, changes.subscribe()));
+                tokio::join!(
+                    self.accept_chain_loop(&changes, input.clone()),
+                    self.check_loop(input, changes.subscribe())
+                );
             }
         };
         cancel.run_until_cancelled(work).await;
@@ -101,12 +107,13 @@ impl Firewall {
     }
 
     /// Syncs the accept chain after each foreign change, and then signals `changes`.
-    async fn accept_chain_loop(&self, changes: &watch::Sender<()>) {
+    async fn accept_chain_loop(&self, changes: &watch::Sender<()>, mut input: Input) {
         let mut notified = self.listen();
         let mut last_error = LastError::default();
         let mut reread_at = Instant::now();
         loop {
             let started = Instant::now();
+            let bridges = bridge_names(input.borrow().1.as_ref());
             self.sync_accept_chains(&mut last_error).await;
             // Neither the end of a failure nor a change to iptables-legacy is announced.
             let must_poll = last_error.get().is_some() || self.has_legacy_tables().await;
@@ -128,8 +135,12 @@ impl Firewall {
                     }
                 }
             };
+            // An engine need not change the firewall when it adds a network.
+            let bridges_change =
+                async { input.wait_for(|(_, context)| bridge_names(context.as_ref()) != bridges).await.is_ok() };
             tokio::select! {
                 Some(()) = notified.recv() => reread_at = started,
+                true = bridges_change => reread_at = started,
                 () = sleep(interval) => {}
                 () = legacy_appears => {}
             }
@@ -231,11 +242,13 @@ impl Firewall {
         let rules = self.read_rules(cached, needs_nat).await?;
         let discovered = probes::discover_published(&unmapped, &context, &rules.all);
 
-        let samples;
+        let mut samples;
+        let targets;
         let is_partial;
         {
             let (usage, _) = &*input.borrow();
             samples = probes::probes(usage, &context, &discovered.iter().copied().collect());
+            targets = confinement::targets(usage);
             is_partial = usage.samples_are_partial;
         }
         self.discovered.send_if_modified(|current| {
@@ -245,7 +258,21 @@ impl Firewall {
         });
 
         let reporter = self.reporter.clone();
+        let (chains, may_change) = (self.accept_chains.clone(), self.options.manage_firewall);
         let evaluate = move || {
+            let bridges = chains.locked().bridges.clone();
+            let inputs = confinement::Inputs {
+                closed_bridges: bridges.iter().filter(|name| forwarding::is_closed_by_engine(name)).cloned().collect(),
+                resolvers: if bridges.is_empty() { Vec::new() } else { original_resolvers() },
+                bridges,
+                targets,
+            };
+            let confined = confinement::evaluate(&inputs, &context, &rules.all);
+            let wanted = confinement::chains(if may_change { &confined } else { &[] }, context.is_ipvs);
+            if let Err(error) = chains.locked().sync_confined(&wanted) {
+                tracing::warn!(%error, "cannot keep confined containers from node-local DNS and IPVS");
+            }
+            samples.retain(|probe| !confined.iter().any(|verdicts| probe.arrives_on(&verdicts.bridge)));
             reporter.set_allows_untracked_tunnel(probes::allows_untracked_tunnel(&context, &rules.all));
             let condition = probes::condition(&samples, &rules.all, &rules.native, is_partial);
             if condition.state() == HostConditionState::Failing {
@@ -255,9 +282,10 @@ impl Firewall {
                     &rules.native,
                 ));
             }
-            condition
+            let passes = condition.state() == HostConditionState::Ok;
+            confinement::condition(&confined, &inputs).filter(|_| passes).unwrap_or(condition)
         };
-        let condition = spawn_blocking(evaluate).await.map_err(|error| error.to_string())?;
+        let condition = self.in_namespace(evaluate).await.map_err(|error| error.to_string())?;
         self.reporter.set_conditions(vec![condition]);
         Ok(())
     }
@@ -282,6 +310,17 @@ impl Firewall {
     }
 }
 
+fn bridge_names(context: Option<&Context>) -> Vec<String> {
+    let interfaces = context.into_iter().flat_map(|context| context.network.interfaces.values());
+    interfaces.filter(|interface| interface.is_bridge).map(|interface| interface.name.clone()).collect()
+}
+
+/// Returns the name servers that the host would have without Fairlead, or none while their files do not respond.
+fn original_resolvers() -> Vec<SocketAddr> {
+    static DISK: LazyLock<DiskWorker> = LazyLock::new(|| DiskWorker::new("reading resolv.conf".into(), DISK_WAIT));
+    DISK.run(fairlead_server_dns::host_resolvers::read).unwrap_or_default()
+}
+
 /// Removes every rule that accepts traffic ahead of the host's, in this thread's network namespace.
 ///
 /// # Errors
@@ -289,5 +328,6 @@ impl Firewall {
 pub fn remove_accept_chains() -> Result<(), KernelError> {
     isolation::sync(false)?;
     keeper::remove_chains(&catalog::DOCKER_RAW_CHAINS)?;
+    keeper::remove_chains(&catalog::CONFINED_CHAINS)?;
     keeper::remove_chains(&catalog::ACCEPT_CHAINS)
 }

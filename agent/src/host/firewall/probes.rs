@@ -46,6 +46,10 @@ pub struct Probe {
 }
 
 impl Probe {
+    pub(super) fn arrives_on(&self, interface: &str) -> bool {
+        self.packet.in_interface.as_deref() == Some(interface)
+    }
+
     fn blocker(&self, all: &Ruleset, native: &Ruleset) -> Option<Blocker> {
         let rules = if self.native_only { native } else { all };
         rules.blocker(self.hook, &self.packet)
@@ -189,7 +193,7 @@ impl Context {
     }
 
     /// The first packet of a translated connection, from an unknown source.
-    fn packet(&self, (protocol, destination): Target) -> Packet {
+    pub(super) fn packet(&self, (protocol, destination): Target) -> Packet {
         let destination_is_local = self.node_ips.contains(&destination.ip());
         Packet {
             protocol: protocol.name(),
@@ -215,7 +219,7 @@ impl Context {
     }
 
     /// Another node's address that connects to `ip`: one in the same network, if there is one.
-    fn peer(&self, ip: IpAddr) -> Option<IpAddr> {
+    pub(super) fn peer(&self, ip: IpAddr) -> Option<IpAddr> {
         let of_family = || self.peers.iter().copied().filter(|peer| Family::from_ip(*peer) == Family::from_ip(ip));
         let net = self.network.address(ip).map(|address| address.net);
         of_family().find(|peer| net.is_some_and(|net| net.contains(peer))).or_else(|| of_family().next())

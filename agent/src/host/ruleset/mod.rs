@@ -17,12 +17,13 @@ mod nftables;
 mod tests;
 mod walk;
 
+use ipnet::{IpNet, IpSubnets, Ipv4Subnets, Ipv6Subnets};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
 use self::facts::Facts;
 use self::fix::{Blocked, Fix};
-use self::model::{Base, Family, Origin, Stage, Table};
+use self::model::{Base, Family, Origin, Stage, Step, Table};
 use self::walk::{Outcome, Walk};
 
 /// Maximum size of a dump that is parsed, in bytes.
@@ -191,6 +192,22 @@ impl Ruleset {
             return None;
         }
         opening.clone()
+    }
+
+    /// Returns the networks that any rule names as a source.
+    pub(crate) fn source_networks(&self) -> BTreeSet<IpNet> {
+        let mut ranges = Vec::new();
+        let chains = self.tables.iter().flat_map(|table| table.chains.values());
+        for step in chains.flat_map(|chain| chain.rules.iter().flatten()) {
+            if let Step::Require(condition) | Step::ActIf(condition, _) = step {
+                condition.add_source_ranges(&mut ranges);
+            }
+        }
+        let networks = |(low, high): (u128, u128)| match (u32::try_from(low), u32::try_from(high)) {
+            (Ok(low), Ok(high)) => IpSubnets::from(Ipv4Subnets::new(low.into(), high.into(), 0)),
+            _ => IpSubnets::from(Ipv6Subnets::new(low.into(), high.into(), 0)),
+        };
+        ranges.into_iter().flat_map(networks).collect()
     }
 
     /// Returns whether `packet` certainly passes `hook` if it is not tracked.

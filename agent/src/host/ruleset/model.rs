@@ -283,6 +283,16 @@ impl Condition {
         if matches!(name, "broadcast" | "multicast") { Self::Constant(false) } else { Self::Unknown }
     }
 
+    /// Adds the first and last address of each range with which the condition compares the source.
+    pub fn add_source_ranges(&self, ranges: &mut Vec<(u128, u128)>) {
+        match self {
+            Self::Within { field: Field::Source, mask: u128::MAX, low, high } => ranges.push((*low, *high)),
+            Self::Not(inner) => inner.add_source_ranges(ranges),
+            Self::All(parts) | Self::Any(parts) => parts.iter().for_each(|part| part.add_source_ranges(ranges)),
+            _ => {}
+        }
+    }
+
     pub fn negated_if(self, negate: bool) -> Self {
         if negate { Self::Not(Box::new(self)) } else { self }
     }

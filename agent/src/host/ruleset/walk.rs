@@ -10,13 +10,13 @@ use super::model::{Action, Step, Table};
 const MAX_DEPTH: usize = 32;
 /// Maximum number of chain names in [`Outcome::visited`].
 const MAX_VISITED: usize = 256;
-/// The one chain of Fairlead that takes part in the verdict.
+/// Starts the names of Fairlead's chains that take part in the verdict.
 const ACCEPT_CHAIN: &str = "FAIRLEAD-ACCEPT";
 
 /// Whether `chain` is one of Fairlead's own, which are not evaluated. Each of `prefixes` ends with a hyphen.
 pub fn is_skipped(chain: &str, prefixes: &[String]) -> bool {
     let mut prefixes = ["KUBE-", "FAIRLEAD-"].into_iter().chain(prefixes.iter().map(String::as_str));
-    chain != ACCEPT_CHAIN && prefixes.any(|prefix| chain.starts_with(prefix))
+    !chain.starts_with(ACCEPT_CHAIN) && prefixes.any(|prefix| chain.starts_with(prefix))
 }
 
 /// A rule that drops or rejects.

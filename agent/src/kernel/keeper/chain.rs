@@ -1,6 +1,7 @@
 //! Describes iptables chains, and plans the input for `iptables-restore` that installs them. Pure.
 
 use crate::kernel::catalog::ChainGroup;
+use std::collections::BTreeMap;
 
 /// A chain of Fairlead's, and the rules of built-in chains that lead to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -12,7 +13,7 @@ pub(crate) struct Chain {
     pub jumps: Vec<Jump>,
 }
 
-/// A rule of a built-in chain that jumps to a [`Chain`]. It is always inserted at the top.
+/// A rule of a built-in chain that jumps to a [`Chain`]. It is inserted at the top, unless its position is another.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Jump {
     /// The built-in chain.
@@ -34,13 +35,15 @@ pub(crate) enum Position {
         /// The prefix of the chains of iptables mode, or `None` if the caller does not know it.
         chain_prefix: Option<String>,
     },
+    /// Directly before this foreign rule, or else after the last one.
+    Before(Option<String>),
 }
 
 impl Position {
     /// Returns whether `rule` may come before the jump.
     pub fn may_follow(&self, rule: &str) -> bool {
         let chain_prefix = match self {
-            Self::Anywhere => return true,
+            Self::Anywhere | Self::Before(_) => return true,
             Self::First => return false,
             Self::BeforeForeignRules { chain_prefix } => chain_prefix,
         };
@@ -55,6 +58,21 @@ impl Position {
 }
 
 impl Jump {
+    /// Adds the jump to the `rules` of its built-in chain, and returns the command that does the same.
+    fn insert(&self, target: &str, rules: &mut Vec<String>) -> String {
+        let (from, rule) = (self.from, self.rule(target));
+        let index = match &self.position {
+            Position::Before(next) => rules.iter().position(|other| Some(other) == next.as_ref()),
+            _ => Some(0),
+        };
+        rules.insert(index.unwrap_or(rules.len()), rule.clone());
+        match index {
+            Some(0) => format!("-I {from} {rule}\n"),
+            Some(index) => format!("-I {from} {} {rule}\n", index + 1),
+            None => format!("-A {from} {rule}\n"),
+        }
+    }
+
     fn rule(&self, target: &str) -> String {
         format!("{} -j {target}", self.matches).trim_start().to_owned()
     }
@@ -95,12 +113,17 @@ impl Listing {
         if self.jumps(jump.from, target) != [wanted.as_str()] {
             return false;
         }
+        if let Position::Before(next) = &jump.position {
+            let mut later_rules = self.rules(jump.from).into_iter().skip_while(|rule| *rule != wanted);
+            return later_rules.find(|rule| !target_of(rule).starts_with("FAIRLEAD-")) == next.as_deref();
+        }
         let mut earlier_rules = self.rules(jump.from).into_iter().take_while(|rule| *rule != wanted);
         earlier_rules.all(|rule| jump.position.may_follow(rule))
     }
 }
 
-fn target_of(rule: &str) -> &str {
+/// Returns what follows `-j` in a rule.
+pub(crate) fn target_of(rule: &str) -> &str {
     rule.rsplit_once("-j ").map_or("", |(_, target)| target)
 }
 
@@ -151,6 +174,8 @@ pub(crate) fn restore_input(group: &ChainGroup, listing: &Listing, wanted: &[Cha
     let declare = |name: &str| format!(":{name} - [0:0]\n");
     let mut declarations = String::new();
     let mut commands = String::new();
+    // The built-in chains as the commands so far leave them, because a rule is inserted by its number.
+    let mut built_in: BTreeMap<&str, Vec<String>> = BTreeMap::new();
     for change in changes(group, listing, wanted) {
         match change {
             Change::Write(chain) => {
@@ -159,7 +184,10 @@ pub(crate) fn restore_input(group: &ChainGroup, listing: &Listing, wanted: &[Cha
             }
             Change::ReplaceJumps { from, target, wanted } => {
                 commands.extend(listing.jumps(from, target).iter().map(|rule| format!("-D {from} {rule}\n")));
-                commands.extend(wanted.map(|jump| format!("-I {from} {}\n", jump.rule(target))));
+                let listed = || listing.rules(from).into_iter().map(str::to_owned).collect();
+                let rules = built_in.entry(from).or_insert_with(listed);
+                rules.retain(|rule| target_of(rule) != target);
+                commands.extend(wanted.map(|jump| jump.insert(target, rules)));
             }
             Change::Delete(name) => {
                 // Only an empty chain can be deleted.

@@ -24,7 +24,7 @@ mod table_reader;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use chain::{Chain, Jump, Listing, Position, restore_input};
+pub(crate) use chain::{Chain, Jump, Listing, Position, restore_input, target_of};
 pub(crate) use chain_keeper::{ChainKeeper, remove_chains, remove_chains_except};
 pub(crate) use inventory::Inventory;
 pub(crate) use iptables::{IptablesTable, default_iptables, has_legacy_tables, iptables_tables};

@@ -11,7 +11,7 @@ use fairlead_proto::v1::{HostCondition, HostConditionState, NodeProgress};
 pub fn check_host_conditions(facts: &ServiceFacts) -> Vec<Finding> {
     let service = facts.path();
     let (mut failing, mut unexamined) = (Vec::new(), Vec::new());
-    let mut warnings = Vec::new();
+    let (mut warnings, mut confinements) = (Vec::new(), Vec::new());
     for node in facts.nodes.iter().filter(|node| node.live) {
         let applicable = || node.host_conditions.iter().filter(|condition| affects(condition, &service));
         let failed = applicable().filter(|condition| condition.state() == HostConditionState::Failing);
@@ -19,6 +19,9 @@ pub fn check_host_conditions(facts: &ServiceFacts) -> Vec<Finding> {
         // A warning without a list of Services is about the host, and is left to `check`.
         let warned = applicable().filter(|it| it.state() == HostConditionState::Warning && !it.services.is_empty());
         warnings.extend(warned.map(|condition| (node, condition)));
+        let confined = applicable().filter(|condition| condition.reason == "ContainersConfined");
+        confinements
+            .extend(confined.map(|condition| Finding::note(format!("on node {}, {}", node.name, condition.message))));
         if is_unreported(node) || applicable().any(|condition| condition.state() == HostConditionState::Unknown) {
             unexamined.push(node);
         }
@@ -44,6 +47,7 @@ pub fn check_host_conditions(facts: &ServiceFacts) -> Vec<Finding> {
         ));
     }
     findings.extend(warnings.iter().take(MAX_LISTED).map(to_finding));
+    findings.extend(confinements.into_iter().take(MAX_LISTED));
     if !unexamined.is_empty() {
         let text = format!("the host network was not fully examined on {}", format_node_names(&unexamined));
         findings.push(Finding::unexamined(text, "fairlead check"));

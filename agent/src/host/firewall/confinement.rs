@@ -1,0 +1,177 @@
+//! Finds the containers that the administrator has confined, by evaluating the host's forwarding rules. Pure.
+//!
+//! Those rules stop most Service traffic by themselves, and are then only reported. Two kinds of packets are never
+//! forwarded: queries to node-local DNS, and the requests that IPVS handles. [`chains`] applies the verdicts to them.
+
+use super::accept::is_admitted;
+use super::probes::Context;
+use crate::host::conditions::{self, FIREWALL};
+use crate::host::ruleset::{Hook, Packet, Ruleset};
+use crate::host::usage::{Target, Usage};
+use crate::kernel::catalog::CONFINED_CHAIN;
+use crate::kernel::keeper::{Chain, Jump, Position};
+use crate::plan::Family;
+use crate::plan::host::DNS_ADDRESS;
+use crate::plan::service::Protocol;
+use fairlead_proto::v1::{HostCondition, HostConditionState};
+use fairlead_proto::view::NamespacedName;
+use ipnet::IpNet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
+
+/// Maximum number of endpoints that the rules are evaluated for.
+const MAX_TARGETS: usize = 128;
+/// Maximum number of parts of one bridge's subnet that are told apart.
+const MAX_SOURCES: usize = 32;
+/// A rule that blocks this port of another node is taken to block whatever it does not name.
+const UNUSED_PORT: u16 = 9;
+/// No rule names this interface.
+const OTHER_INTERFACE: &str = "/";
+
+/// The host's container engines, and what their containers would connect to.
+pub(super) struct Inputs {
+    pub bridges: BTreeSet<String>,
+    /// The bridges that do not forward, which is how podman makes a network internal.
+    pub closed_bridges: BTreeSet<String>,
+    /// The name servers that the containers would ask without Fairlead.
+    pub resolvers: Vec<SocketAddr>,
+    pub targets: BTreeMap<Target, Vec<NamespacedName>>,
+}
+
+/// Returns a sample of the endpoints that containers reach by forwarding, with their Services.
+pub(super) fn targets(usage: &Usage) -> BTreeMap<Target, Vec<NamespacedName>> {
+    let all = usage.samples.iter().flat_map(|(service, sample)| sample.remote.iter().map(move |it| (*it, service)));
+    let mut targets: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    for (target, service) in all.take(MAX_TARGETS) {
+        targets.entry(target).or_default().push(service.clone());
+    }
+    targets
+}
+
+/// What the rules say about the containers with certain addresses.
+pub(super) struct Verdicts {
+    pub bridge: String,
+    sources: IpNet,
+    /// For each target, the rule that forbids it.
+    targets: BTreeMap<Target, Option<String>>,
+    /// Whether the targets that were not evaluated count as forbidden.
+    forbids_others: bool,
+    forbids_dns: bool,
+}
+
+impl Verdicts {
+    fn is_confined(&self) -> bool {
+        self.forbids_others || self.forbids_dns || self.targets.values().any(Option::is_some)
+    }
+}
+
+/// Returns the verdicts for the bridges that have a confined container, the most specific sources of each first.
+pub(super) fn evaluate(inputs: &Inputs, context: &Context, rules: &Ruleset) -> Vec<Verdicts> {
+    let named = rules.source_networks();
+    let mut all = Vec::new();
+    for address in &context.network.addresses {
+        let name = context.network.name(address.interface);
+        let Some(bridge) = name.filter(|name| inputs.bridges.contains(*name)) else { continue };
+        let subnet = address.net.trunc();
+        let is_part = |net: &&IpNet| **net != subnet && subnet.contains(*net);
+        let mut parts: Vec<IpNet> = named.iter().filter(is_part).copied().take(MAX_SOURCES).collect();
+        parts.sort_by_key(|net| std::cmp::Reverse(net.prefix_len()));
+        parts.push(subnet);
+        let verdicts: Vec<_> =
+            parts.into_iter().map(|sources| judge(bridge, sources, inputs, context, rules)).collect();
+        if verdicts.iter().any(Verdicts::is_confined) {
+            all.extend(verdicts);
+        }
+    }
+    all
+}
+
+fn judge(bridge: &str, sources: IpNet, inputs: &Inputs, context: &Context, rules: &Ruleset) -> Verdicts {
+    let forbidding_rule = |target: Target, translated: bool| {
+        if inputs.closed_bridges.contains(bridge) && !sources.contains(&target.1.ip()) {
+            return Some("the network's option `internal`".to_owned());
+        }
+        let from = |interface: &str, source: Option<IpAddr>| {
+            let packet =
+                Packet { source, in_interface: Some(interface.to_owned()), translated, ..context.packet(target) };
+            rules.blocker(Hook::Forward, &packet).map(|blocker| blocker.rule)
+        };
+        // The last address of a network is the one that a more specific rule is least likely to name.
+        let rule = from(bridge, Some(sources.broadcast()))?;
+        // A rule that stops every client is a fault of the firewall, which `probes` reports.
+        (from(OTHER_INTERFACE, None).as_ref() != Some(&rule)).then_some(rule)
+    };
+    let is_same_family = |ip: IpAddr| ip.is_ipv4() == sources.addr().is_ipv4();
+    let reachable = inputs.targets.keys().filter(|(_, address)| is_same_family(address.ip()));
+    let targets: BTreeMap<_, _> = reachable.map(|target| (*target, forbidding_rule(*target, true))).collect();
+    let peer = context.peer(sources.addr()).map(|ip| (Protocol::Tcp, SocketAddr::new(ip, UNUSED_PORT)));
+
+    let is_forbidden_resolver = |resolver: &SocketAddr| {
+        let is_on_host = resolver.ip().is_loopback() || context.network.address(resolver.ip()).is_some();
+        !is_on_host && forbidding_rule((Protocol::Udp, *resolver), false).is_some()
+    };
+    let mut resolvers = inputs.resolvers.iter().filter(|resolver| resolver.is_ipv4()).peekable();
+    // A container that may use a Service needs its name.
+    let has_no_service = targets.values().all(Option::is_some);
+    let forbids_dns = sources.addr().is_ipv4()
+        && has_no_service
+        && resolvers.peek().is_some()
+        && resolvers.all(is_forbidden_resolver);
+    let forbids_others = peer.is_some_and(|target| forbidding_rule(target, true).is_some());
+    Verdicts { bridge: bridge.to_owned(), sources, targets, forbids_others, forbids_dns }
+}
+
+/// Returns the chain of each family that needs one.
+pub(super) fn chains(all: &[Verdicts], is_ipvs: bool) -> BTreeMap<Family, Chain> {
+    let verdict = |is_forbidden: bool| if is_forbidden { "DROP" } else { "RETURN" };
+    let mut chains = BTreeMap::new();
+    for family in Family::ALL {
+        let of_family = || all.iter().filter(move |it| Family::from_ip(it.sources.addr()) == family);
+        let jump = |from, matches| Jump { from, matches, position: Position::Anywhere };
+        // The bridge's own address is among the sources.
+        let mut rules = vec!["-m addrtype --src-type LOCAL -j RETURN".to_owned()];
+        let mut jumps = Vec::new();
+        if of_family().any(|it| it.forbids_dns) {
+            jumps.push(jump("INPUT", format!("-d {DNS_ADDRESS}/32")));
+            rules.extend(
+                of_family().map(|it| format!("-s {} -d {DNS_ADDRESS}/32 -j {}", it.sources, verdict(it.forbids_dns))),
+            );
+        }
+        if is_ipvs && of_family().next().is_some() {
+            jumps.push(jump("OUTPUT", format!("{} -m conntrack --ctstate NEW", is_admitted())));
+            rules.push("-m addrtype --dst-type LOCAL -j RETURN".to_owned());
+            for Verdicts { sources, targets, forbids_others, .. } in of_family() {
+                for ((protocol, address), rule) in targets.iter().filter(|(_, rule)| rule.is_some() != *forbids_others)
+                {
+                    let destination = format!("-d {} -p {} --dport {}", address.ip(), protocol.name(), address.port());
+                    rules.push(format!("-s {sources} {destination} -j {}", verdict(rule.is_some())));
+                }
+                rules.push(format!("-s {sources} -j {}", verdict(*forbids_others)));
+            }
+        }
+        if !jumps.is_empty() {
+            chains.insert(family, Chain { name: CONFINED_CHAIN, rules, jumps });
+        }
+    }
+    chains
+}
+
+/// Returns the firewall's condition if it keeps containers from a Service. That is intended, so the condition passes.
+pub(super) fn condition(all: &[Verdicts], inputs: &Inputs) -> Option<HostCondition> {
+    let (mut sentences, mut services) = (BTreeSet::new(), BTreeSet::new());
+    for Verdicts { bridge, sources, targets, .. } in all {
+        for (target, rule) in targets {
+            let Some(rule) = rule else { continue };
+            sentences.insert(format!("{rule} confines the containers in {sources} on {bridge}"));
+            services.extend(inputs.targets.get(target).into_iter().flatten());
+        }
+    }
+    sentences.first()?;
+    // An empty list stands for all Services.
+    if all.iter().any(|it| it.forbids_others && it.targets.values().all(Option::is_some)) {
+        services.clear();
+    }
+    let message = Vec::from_iter(sentences).join("; ");
+    let passing = conditions::without_fix(FIREWALL, HostConditionState::Ok, "ContainersConfined", &message);
+    Some(HostCondition { state: passing.state, ..conditions::affecting(passing, services) })
+}
