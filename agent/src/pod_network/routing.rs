@@ -12,6 +12,7 @@ use crate::packet::Mac;
 use fairlead_proto::model::pod_network::{VXLAN_DEVICE, VXLAN_PORT, WIREGUARD_DEVICE};
 use ipnet::IpNet;
 use netlink_packet_route::address::{AddressHeaderFlags, AddressScope};
+use netlink_packet_route::route::RouteType;
 use nix::errno::Errno;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -83,6 +84,7 @@ impl Routing {
     /// and the first error is returned. `tunnel` is the index of the tunnel device.
     pub fn sync_routes(&mut self, plan: &Plan, tunnel: u32) -> io::Result<()> {
         let mut results = vec![self.sync_addresses(plan, tunnel), policy_routing::sync(&plan.cluster_cidrs)];
+        results.push(self.remove_lowest_broadcast(plan));
         if plan.tunnel != Tunnel::WireGuard {
             results.push(self.sync_vxlan_tables(plan, tunnel));
         }
@@ -129,6 +131,18 @@ impl Routing {
             let address = AddressEntry { flags: AddressHeaderFlags::Nodad, ..AddressEntry::new(ip.into(), tunnel) };
             let result = self.socket.apply(&requests::add_address(&address, None, IfExists::Replace));
             result.map_err(|error| io::Error::other(format!("address {ip}: {error}")))?;
+        }
+        Ok(())
+    }
+
+    /// Before Linux 5.14, the lowest address of the bridge's subnet is a broadcast address. It is the tunnel's too, and the
+    /// older of the two routes would decide.
+    fn remove_lowest_broadcast(&mut self, plan: &Plan) -> io::Result<()> {
+        let filter = RouteFilter { kind: Some(RouteType::Broadcast), ..RouteFilter::default() };
+        for route in self.socket.routes(&filter)? {
+            if plan.cidrs.iter().any(|own| route.destination == IpNet::from(own.network())) {
+                self.socket.delete(&requests::delete_route(&route))?;
+            }
         }
         Ok(())
     }
