@@ -14,6 +14,7 @@ pub mod resolved_conf;
 mod scopes;
 #[cfg(test)]
 mod tests;
+mod vpn;
 
 pub use dhcp::{is_from_lease, leased_servers};
 pub use files::{
@@ -22,6 +23,7 @@ pub use files::{
 pub use original::{Protection, own_search_domains};
 pub(crate) use policy::{Policy, Transport};
 pub(crate) use reader::PolicyReader;
+pub use vpn::ForwardingVpn;
 
 use crate::NODE_LOCAL_ADDRESS;
 use resolv_conf::{MAX_NAME_SERVERS, ResolvConf, Server};
@@ -29,7 +31,7 @@ use resolved_conf::ResolvedConf;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
-/// Starts the first line of the files that `fairlead dns install` writes.
+/// Starts a line at the top of the files that `fairlead dns install` writes.
 pub const MARKER: &str = "# Written by `fairlead dns install`.";
 /// Starts the first line of the files that the Ansible role `dns_client` wrote in version 0.1.0.
 const ROLE_MARKER: &str = "# Written by Ansible (fairlead.fairlead.dns_client).";
@@ -51,7 +53,15 @@ pub const MAX_RESOLVERS: usize = 8;
 #[must_use]
 pub fn read() -> Vec<SocketAddr> {
     let root = Path::new("/");
-    HostFiles::read(root).effective_servers(|| leased_servers(root)).iter().filter_map(socket_address).collect()
+    let files = HostFiles::read_behind_vpn(root);
+    let mut servers = files.effective_servers(|| leased_servers(root));
+    if files.installed_copy.is_some() && !files.is_resolv_conf_installed() && !files.uses_resolved() {
+        // The program that has replaced the file may be forwarding to Fairlead. `dns refresh` finds that out, and until
+        // it has adopted the new file, the saved name servers come first.
+        let saved = ResolvConf::parse_effective(files.backup.as_deref().unwrap_or_default()).servers;
+        servers = select_upstreams([saved, servers].concat(), &files.fairlead_addresses());
+    }
+    servers.iter().filter_map(socket_address).collect()
 }
 
 /// Returns the address of a name server, or `None` if this host lacks the interface that it names.

@@ -33,7 +33,7 @@ pub(super) fn resolve(query: &ResolveQuery, listener: Option<SocketAddr>, namesp
     // The programs in another namespace do not use the host's resolver.
     let (names, mut skipped) = match namespace {
         Some(_) => (Vec::new(), Vec::new()),
-        None => plan_host_lookups(query, &HostFiles::read(Path::new("/")), listener),
+        None => plan_host_lookups(query, &HostFiles::read_behind_vpn(Path::new("/")), listener),
     };
     let pending: Vec<_> = names.into_iter().map(host_resolver::PendingLookup::start).collect();
     let mut lookups = vec![match listener {

@@ -28,7 +28,7 @@ pub(in crate::diagnostics) fn examine(
     namespace: Option<&Path>,
 ) -> OutsideDnsAnswer {
     // The programs in another namespace do not use the host's resolver.
-    let files = if namespace.is_some() { HostFiles::default() } else { HostFiles::read(Path::new("/")) };
+    let files = if namespace.is_some() { HostFiles::default() } else { HostFiles::read_behind_vpn(Path::new("/")) };
     let config = HostConfig::from_files(&files).ok().filter(|config| config.uses_node_local_dns(Some(listener)));
     let search_namespace = config.as_ref().and_then(HostConfig::search_namespace).filter(|_| query.hidden_names);
     let mut servers: BTreeSet<IpAddr> =

@@ -1,5 +1,6 @@
 //! Reads the files that make up the host's resolver configuration. All paths are relative to the root directory.
 
+use super::ForwardingVpn;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -53,6 +54,16 @@ impl HostFiles {
     /// Reads the files below `root`. Failures are recorded in [`Self::problems`].
     #[must_use]
     pub fn read(root: &Path) -> Self {
+        Self::read_with(root, RESOLV_CONF)
+    }
+
+    /// Like [`Self::read`], but while a [`ForwardingVpn`] runs, the file that it has saved counts as [`RESOLV_CONF`].
+    #[must_use]
+    pub fn read_behind_vpn(root: &Path) -> Self {
+        Self::read_with(root, ForwardingVpn::find(root).map_or(RESOLV_CONF, |vpn| vpn.saved_file))
+    }
+
+    fn read_with(root: &Path, resolv_conf: &str) -> Self {
         let mut problems = Vec::new();
         let mut read = |path: &Path| match read_limited(&root.join(path)) {
             Ok(mut bytes) if bytes.len() > MAX_FILE_BYTES => {
@@ -71,8 +82,8 @@ impl HostFiles {
         let configs = resolved_config_paths(root).into_iter();
         let resolved_configs = configs.filter_map(|path| read(&path).map(|bytes| (path, bytes))).collect();
         Self {
-            resolv_conf: read(Path::new(RESOLV_CONF)),
-            resolv_conf_link: link_target(&root.join(RESOLV_CONF)),
+            resolv_conf: read(Path::new(resolv_conf)),
+            resolv_conf_link: link_target(&root.join(resolv_conf)),
             backup: read(Path::new(BACKUP)),
             installed_copy: read(Path::new(INSTALLED_COPY)),
             resolved_configs,
@@ -84,7 +95,7 @@ impl HostFiles {
 }
 
 /// Reads one byte more than [`MAX_FILE_BYTES`] at most.
-fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
+pub(super) fn read_limited(path: &Path) -> io::Result<Vec<u8>> {
     // Opening a FIFO would block.
     if !fs::metadata(path)?.is_file() {
         let is_masked = fs::canonicalize(path)? == Path::new("/dev/null");

@@ -27,7 +27,7 @@ impl PolicyReader {
 
     /// Returns the policy, or `None` if the runtime is shutting down.
     pub async fn read(&mut self) -> Option<Policy> {
-        let files = tokio::task::spawn_blocking(|| HostFiles::read(Path::new("/"))).await.ok()?;
+        let files = tokio::task::spawn_blocking(|| HostFiles::read_behind_vpn(Path::new("/"))).await.ok()?;
         if files.uses_resolved()
             && let Err(error) = self.read_links().await
         {
