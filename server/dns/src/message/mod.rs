@@ -93,6 +93,7 @@ pub enum Received {
 pub struct Question {
     pub(crate) request: Request,
     pub(crate) query: Query,
+    pub(crate) client: std::net::IpAddr,
 }
 
 /// The reason why no state is available to answer from.
@@ -129,7 +130,7 @@ pub fn decode(bytes: Vec<u8>, origin: Origin) -> Received {
     };
     let (name, kind, class) = (original.name().clone(), original.query_type(), original.query_class());
     let query = Query { name, kind, turn: usize::from(metadata.id), server: origin.server };
-    let question = Box::new(Question { request, query });
+    let question = Box::new(Question { request, query, client: origin.client.ip() });
     let rejection = match kind {
         _ if question.request.version() > 0 => ResponseCode::BADVERS,
         _ if class != DNSClass::IN => ResponseCode::Refused,

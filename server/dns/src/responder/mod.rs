@@ -54,6 +54,7 @@ pub(crate) struct Responder {
     pub is_active: AtomicBool,
     pub short_names: OnceLock<ShortNamesFn>,
     short_name_rivals: short_names::Rivals,
+    neighbor_searches: short_names::NeighborSearches,
     clients: Arc<TrustedClients>,
     role: Role,
     stale: StalePolicy,
@@ -80,6 +81,7 @@ impl Responder {
             is_active: AtomicBool::new(true),
             short_names: OnceLock::new(),
             short_name_rivals: short_names::Rivals::default(),
+            neighbor_searches: short_names::NeighborSearches::default(),
             clients,
             role: options.role,
             stale: config.stale,
@@ -160,6 +162,11 @@ impl Responder {
         let is_outside = matches!(resolution.found, Found::Outside);
         if is_outside && resolution.aliases.is_empty() {
             return self.outside(question, options);
+        }
+        if self.role != Role::Server && self.neighbor_searches.is_continued_by(&question) {
+            // Docker asks its next name server after any other denial.
+            let options = ReplyOptions { is_authoritative: true, ..options };
+            return Step::Reply(self.error(&question, ResponseCode::NXDomain, options));
         }
         let overlap = Overlap::of(data, name, &resolution);
         let extended_error = match freshness {

@@ -18,6 +18,9 @@ use tokio::time::timeout;
 const OVERRULE_TIME: Duration = Duration::from_secs(4);
 /// That time if the client loses nothing without the verdict. It is below the shortest timeout that a host can set.
 pub(super) const BRIEF_OVERRULE_TIME: Duration = Duration::from_millis(700);
+/// podman 4.3 gives its containers the host's name servers beside its own. musl asks all at once and takes the first
+/// answer, so a denial from the cache would beat podman's address for the container.
+const PODMAN_HEAD_START: Duration = Duration::from_millis(250);
 
 /// A query that waits for the upstreams.
 pub(crate) struct Forward {
@@ -55,6 +58,9 @@ impl Responder {
     /// Carries out `forward` and returns the reply.
     pub async fn forward(&self, forward: Box<Forward>) -> Vec<u8> {
         let Forward { question, options, action } = *forward;
+        if is_podman_name(&question.query.name) {
+            tokio::time::sleep(PODMAN_HEAD_START).await;
+        }
         let (code, reply) = match action {
             Action::Relay(name, aliases) => return self.relay(&question, name, aliases, options).await,
             Action::PreferUpstream(own) => Box::pin(self.prefer_upstream(&question, options)).await.unwrap_or(own),
@@ -67,15 +73,7 @@ impl Responder {
                     false => otherwise,
                 }
             }
-            Action::ShortName => {
-                if let Some(reply) = Box::pin(self.answer_short_name(&question, options)).await {
-                    return reply;
-                }
-                if !self.may_forward(&question.query.name, options) {
-                    return self.error(&question, ResponseCode::Refused, options);
-                }
-                return Box::pin(self.relay(&question, question.query.name.clone(), Vec::new(), options)).await;
-            }
+            Action::ShortName => return Box::pin(self.answer_bare_name(&question, options)).await,
             Action::Inspect(request) => {
                 let answers = inspect::wire::encode(&question.query.name, &Box::pin(self.inspect(request)).await);
                 let answer = Answer { answers, ..Answer::from_code(ResponseCode::NoError) };
@@ -168,6 +166,14 @@ impl Responder {
         }
         Some(answer)
     }
+}
+
+/// Returns whether a name is in `dns.podman`, the search domain of podman's networks.
+fn is_podman_name(name: &Name) -> bool {
+    let mut labels = name.iter().rev();
+    ["podman", "dns"]
+        .iter()
+        .all(|wanted| labels.next().is_some_and(|label| label.eq_ignore_ascii_case(wanted.as_bytes())))
 }
 
 /// Removes an upstream's records for cluster names. If its CNAME chain leads into the zone, returns the name there.

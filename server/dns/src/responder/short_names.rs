@@ -12,19 +12,24 @@ use futures::future::join_all;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::rdata::CNAME;
 use hickory_proto::rr::{Name, RData, Record};
-use std::collections::HashSet;
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::time::timeout;
 
 /// How long the upstreams have to claim the name. musl repeats its query after 2.5 s.
 const UPSTREAM_WAIT: Duration = Duration::from_millis(1_500);
 const MAX_RIVALS: usize = 1_024;
+/// How long after the denial of a bare name a client may still be trying its search domains.
+const SEARCH_TIME: Duration = Duration::from_secs(1);
 
-/// Says which Services a bare name may stand for.
-#[derive(Clone, Debug)]
+/// Says which Services a bare name may stand for. By default, it stands for none.
+#[derive(Clone, Debug, Default)]
 pub struct ShortNames {
-    namespace: String,
+    namespace: Option<String>,
+    /// For each name, the clients that mean a container by it.
+    neighbors: BTreeMap<String, BTreeSet<IpAddr>>,
     other_search_domains: Vec<Name>,
 }
 
@@ -35,8 +40,37 @@ impl ShortNames {
     /// A bare name stands for a Service in `namespace`, unless it also exists in one of `other_search_domains`.
     pub fn new(namespace: String, other_search_domains: impl IntoIterator<Item = String>) -> Self {
         let domains = other_search_domains.into_iter().filter_map(|domain| Name::from_ascii(domain).ok());
-        Self { namespace, other_search_domains: domains.collect() }
+        Self { namespace: Some(namespace), other_search_domains: domains.collect(), neighbors: BTreeMap::new() }
     }
+
+    /// Adds the names of containers, each with the clients on that container's networks. The engine passes such a name on
+    /// only while the container is stopped, and it must not lead those clients to a Service then.
+    #[must_use]
+    pub fn with_neighbors(self, neighbors: BTreeMap<String, BTreeSet<IpAddr>>) -> Self {
+        Self { neighbors, ..self }
+    }
+}
+
+/// The clients that are looking for a stopped container, with the time at which its bare name was denied.
+///
+/// Their next query adds a search domain. Only the query before it tells it from one for a Service's full name.
+#[derive(Default)]
+pub(super) struct NeighborSearches(Mutex<HashMap<(IpAddr, String), Instant>>);
+
+impl NeighborSearches {
+    pub fn record(&self, question: &Question) {
+        self.0.locked().insert((question.client, first_label(question)), Instant::now());
+    }
+
+    pub fn is_continued_by(&self, question: &Question) -> bool {
+        let mut searches = self.0.locked();
+        searches.retain(|_, denied_at| denied_at.elapsed() < SEARCH_TIME);
+        !searches.is_empty() && searches.contains_key(&(question.client, first_label(question)))
+    }
+}
+
+fn first_label(question: &Question) -> String {
+    String::from_utf8_lossy(question.query.name.iter().next().unwrap_or_default()).to_ascii_lowercase()
 }
 
 /// The names that an upstream has claimed. They do not pass to a Service just because it has stopped answering.
@@ -57,12 +91,36 @@ impl Rivals {
 }
 
 impl Responder {
+    /// Returns the reply to a query for a bare name.
+    pub(super) async fn answer_bare_name(&self, question: &Question, options: ReplyOptions) -> Vec<u8> {
+        let settings = self.short_names.get().and_then(|read| read()).unwrap_or_default();
+        let clients = settings.neighbors.get(&first_label(question));
+        let is_neighbor = clients.is_some_and(|clients| clients.contains(&question.client));
+        if !is_neighbor && let Some(reply) = self.answer_with_service(&settings, question, options).await {
+            return reply;
+        }
+        let reply = if self.may_forward(&question.query.name, options) {
+            self.relay(question, question.query.name.clone(), Vec::new(), options).await
+        } else {
+            self.error(question, ResponseCode::Refused, options)
+        };
+        if is_neighbor {
+            self.neighbor_searches.record(question);
+        }
+        reply
+    }
+
     /// Returns the reply if the bare name stands for a Service.
-    pub(super) async fn answer_short_name(&self, question: &Question, options: ReplyOptions) -> Option<Vec<u8>> {
-        let settings = self.short_names.get()?()?;
+    async fn answer_with_service(
+        &self,
+        settings: &ShortNames,
+        question: &Question,
+        options: ReplyOptions,
+    ) -> Option<Vec<u8>> {
+        let namespace = settings.namespace.as_ref()?;
         let bare = &question.query.name;
         let zone = self.source.zone().read().zone().clone();
-        let target = bare.clone().append_domain(&zone.subdomain(&[&settings.namespace, "svc"])).ok()?;
+        let target = bare.clone().append_domain(&zone.subdomain(&[namespace, "svc"])).ok()?;
         let found = self.find_in_zone(question, &target).await?;
 
         let searched =
