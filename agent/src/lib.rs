@@ -49,10 +49,13 @@ pub mod workload;
 
 pub use address_hook::AddressHook;
 pub use config::{Config, DnsListen, DnsOptions, Mode, RunOptions, Security};
+pub use dns::saved_members;
 pub use error::AgentError;
 pub use fairlead_agent_plan as plan;
+pub use kernel::linux::child::system_command;
 pub use pod_network::{EngineSettings, forget_engine_network, remove_unused_bridges};
 pub use policy::HostPolicy;
+pub use run::feature_trial::unsupported_features;
 pub use run::modes::{clean, resolve as resolve_mode};
 pub use run::{cleanup, run, run_dns_standby, run_with};
 pub use traffic::TrafficHandle;

@@ -4,8 +4,10 @@
 //! streams changes and barriers from a server, `receiver` applies the changes, and `store` saves them, so that names
 //! resolve after a restart without any server. `members` keeps the servers that the stream names, and `server_choice`
 //! finds the fastest of them. `stream` opens a stream, and `hedge` a second one if the first is late. `standby` is a
-//! second process, which answers while no agent does.
+//! second process, which answers while no agent does. `container_names` keeps Services and containers of the same name
+//! apart.
 
+pub(crate) mod container_names;
 mod followed_zone;
 mod follower;
 mod hedge;
@@ -16,14 +18,16 @@ pub(crate) mod standby;
 mod store;
 mod stream;
 
+pub use members::saved_members;
+
 use crate::config::{Config, DnsListen, DnsOptions, Mode};
 use crate::error::{AgentError, run_blocking};
 use crate::host::{self, DnsAddress};
 use crate::kernel::linux::{EventLoop, in_namespace};
-use crate::pod_network::short_names;
 use crate::sync::certificate::NodeCertificate;
 use crate::view::store::read_cluster;
 use fairlead_proto::simulation;
+use fairlead_proto::tasks::Tasks;
 use fairlead_proto::v1::Welcome;
 use fairlead_server_dns::{DnsError, Listeners, NODE_LOCAL_ADDRESS, NODE_LOCAL_PORT, Options, Role, Server};
 use followed_zone::FollowedZone;
@@ -33,32 +37,34 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 use store::ZoneStore;
 use tokio_util::sync::CancellationToken;
 
 /// The port at which clients reach the node-local address. NAT rules translate it to [`NODE_LOCAL_PORT`], where the
 /// server listens, so that it stays free for other programs.
 const CLIENT_PORT: u16 = 53;
+/// The pause between two attempts to bind an address that is taken or not up yet.
+const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(2);
 
 /// An agent's DNS server, with bound sockets.
 pub(crate) struct NodeDns {
     server: Server,
     follower: Follower,
-    /// The address at which clients reach it.
-    pub address: SocketAddr,
 }
 
 impl NodeDns {
-    /// Loads the saved zone and then binds the sockets, so that the first query can be answered. Returns `None` if
-    /// node-local DNS is off.
+    /// Loads the saved zone and then binds the sockets, so that the first query can be answered. Returns the address at
+    /// which clients reach the server, or `None` if node-local DNS is off.
     ///
-    /// # Errors
-    /// Fails if an address that the user chose cannot be bound.
-    pub async fn open(
+    /// Services must work without DNS, so the server waits in the background for an address that cannot be bound.
+    pub async fn start(
         config: &Config,
         options: &DnsOptions,
         certificate: Arc<NodeCertificate>,
-    ) -> Result<Option<Self>, AgentError> {
+        tasks: &mut Tasks,
+        cancel: CancellationToken,
+    ) -> Result<Option<SocketAddr>, AgentError> {
         let listen = match options.listen {
             DnsListen::Off => return Ok(None),
             DnsListen::NodeLocal => SocketAddr::from((NODE_LOCAL_ADDRESS, NODE_LOCAL_PORT)),
@@ -69,15 +75,28 @@ impl NodeDns {
         let cluster_id = zone.cluster_id.clone();
         let members =
             run_blocking(move || Ok(Members::load(&own_config, Role::Agent, &cluster_id, certificate))).await?;
-        match bind(config, listen, Role::Agent).await {
-            Ok(listeners) => Ok(Some(Self::new(config, options, Role::Agent, listeners, zone, members))),
-            // The user did not ask for this port, so Services must keep working without it.
-            Err(error) if options.listen == DnsListen::NodeLocal => {
-                tracing::error!(%error, "node-local DNS is not available");
-                Ok(None)
-            }
-            Err(error) => Err(error),
+        let mut bound = bind(config, listen, Role::Agent).await;
+        if let Err(error) = &bound {
+            tracing::error!(%error, "node-local DNS is not available; retrying");
         }
+        let address = match options.listen {
+            DnsListen::NodeLocal => SocketAddr::from((NODE_LOCAL_ADDRESS, CLIENT_PORT)),
+            _ => bound.as_ref().map_or(listen, Listeners::address),
+        };
+        let (config, options) = (config.clone(), options.clone());
+        tasks.spawn("dns", async move {
+            loop {
+                if let Ok(listeners) = bound {
+                    let server = Self::new(&config, &options, Role::Agent, listeners, zone, members);
+                    return server.serve_on_thread(cancel).await;
+                }
+                if cancel.run_until_cancelled(tokio::time::sleep(BIND_RETRY_INTERVAL)).await.is_none() {
+                    return Ok(());
+                }
+                bound = bind(&config, listen, Role::Agent).await;
+            }
+        });
+        Ok(Some(address))
     }
 
     /// Assembles the server and the follower of its zone, for the agent or the standby.
@@ -90,8 +109,6 @@ impl NodeDns {
         members: Members,
     ) -> Self {
         let is_node_local = options.listen == DnsListen::NodeLocal;
-        let address =
-            if is_node_local { SocketAddr::from((NODE_LOCAL_ADDRESS, CLIENT_PORT)) } else { listeners.address() };
 
         // Names outside the cluster are resolved for this host, its containers and the cluster's pods. Only the host's
         // guests have a route to the node-local address, so there a bridge of any name counts as local. Other hosts can
@@ -107,17 +124,17 @@ impl NodeDns {
         let server_config =
             fairlead_server_dns::Config { stale: options.stale, max_stale: options.max_stale, ..Default::default() };
         let server = Server::new(listeners, &server_config, server_options, zone.clone())
-            .with_short_names(short_names::dns_settings(config.state_dir.clone()));
+            .with_short_names(container_names::dns_settings(config.state_dir.clone()));
 
         // Only the agent saves the zone, so that the file has one writer.
         let store = if role == Role::Agent { Some(ZoneStore::new(config.state_dir.clone())) } else { None };
         let follower = Follower::new(zone, members, store, options.ttl_seconds);
-        Self { server, follower, address }
+        Self { server, follower }
     }
 
     /// Like [`Self::serve`], on a thread of its own. A query then wakes no other thread, and does not wait while the agent
     /// applies a large change.
-    pub async fn serve_on_thread(self, cancel: CancellationToken) -> io::Result<()> {
+    async fn serve_on_thread(self, cancel: CancellationToken) -> io::Result<()> {
         // A simulation keeps all tasks on the runtime that it controls.
         if simulation::is_enabled() {
             return self.serve(cancel).await.map_err(io::Error::other);

@@ -246,6 +246,11 @@ fn parse_key(key: &[u8]) -> Option<SocketAddr> {
     Some(SocketAddr::new(parse_address(address)?, u16::from_be_bytes([port[0], port[1]])))
 }
 
+/// Returns a typical table, with which a host can be tested.
+pub(crate) fn sample_table(family: Family) -> Table {
+    plan(family, false, Some(&Scope::default()))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -35,6 +35,8 @@ mod simulation;
 mod state;
 mod survey;
 mod task;
+
+pub(crate) use handshakes::sample_table;
 mod traffic;
 
 pub(crate) use client_failures::ClientFailures;

@@ -3,6 +3,7 @@
 //! The memory serves while the engine cannot be asked, as at boot, and tells a network that was removed from one that
 //! never existed. The DNS server reads it too.
 
+use super::second_networks::{self, SecondAddresses};
 use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::last_error::LastError;
 use crate::workload::containers::link::EngineLink;
@@ -42,6 +43,7 @@ pub(super) struct Engines {
     pub protection: Option<FirewallBackend>,
     /// The subnets of the other networks whose containers may reach outside networks.
     pub outward_subnets: Vec<IpNet>,
+    pub second_addresses: SecondAddresses,
 }
 
 impl EngineNetwork {
@@ -86,7 +88,8 @@ impl EngineObserver {
     pub fn observe(&mut self) -> Engines {
         let reports = self.link.networks.borrow().clone();
         let outward_subnets = reports.values().flat_map(|report| report.outward_subnets.clone()).collect();
-        let mut engines = Engines { outward_subnets, ..Engines::default() };
+        let second_addresses = second_networks::find(&self.link);
+        let mut engines = Engines { outward_subnets, second_addresses, ..Engines::default() };
         if let Some((report, found)) = reports.values().find_map(|report| Some((report, report.pod_network.clone()?))) {
             engines.protection = found.protection;
             let network = EngineNetwork {
@@ -140,7 +143,8 @@ impl EngineObserver {
 /// Returns the search domains of the containers that ask for a short name as it is, before they use them.
 pub(super) fn search_domains(link: &EngineLink) -> BTreeSet<String> {
     let inventories = link.inventories.borrow();
-    let containers = inventories.values().flat_map(|inventory| &inventory.names).filter(|it| !it.searches_first);
+    let containers =
+        inventories.values().flat_map(|inventory| &inventory.names).filter(|it| !it.is_podman && !it.searches_first);
     let domains: BTreeSet<&String> = containers.flat_map(|container| &container.search_domains).collect();
     domains.into_iter().take(MAX_SEARCH_DOMAINS).cloned().collect()
 }

@@ -11,7 +11,7 @@ use crate::host::conditions::{affecting, failing};
 use crate::kernel::KernelError;
 use crate::kernel::catalog::PODS_TABLE;
 use crate::kernel::keeper::{TableFamily, TableKeeper};
-use crate::kernel::linux::may_rewrite_headers;
+use crate::kernel::linux::{may_rewrite_headers, sysctl};
 use crate::kernel::network::Network;
 use crate::last_error::LastError;
 use crate::plan::Family;
@@ -22,6 +22,9 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 use x25519_dalek::StaticSecret;
+
+/// The value of `rp_filter` with which a packet must arrive where its reply would leave.
+const STRICT: i64 = 1;
 
 pub(super) struct Installer {
     options: Options,
@@ -253,12 +256,16 @@ fn describe_for_rules(plan: &Plan, observed: &Observed, masquerade_all: bool) ->
     let mut foreign_networks: Vec<IpNet> = routes.map(|route| route.destination).collect();
     foreign_networks.extend(plan.peers.values().flat_map(|peer| &peer.subnets).map(IpNet::trunc));
     foreign_networks.extend(servers.iter().chain(&network.resolvers).copied().map(IpNet::from));
+    let reverse_path_filter = |scope| sysctl::read(&format!("ipv4/conf/{scope}/rp_filter")).unwrap_or(0);
     rules::Host {
         masquerade_all,
         lacks_bridge_table: !may_rewrite_headers(),
         engine_bridges: bridges::engine_bridge_names(network, engines),
         bridged_ranges: plan.cidrs.iter().filter(is_bridged).copied().collect(),
         guest_bridges: bridges::guest_bridges(plan, network, engines),
+        second_addresses: engines.second_addresses.clone(),
+        // New bridges and containers inherit these settings, of which the higher counts.
+        has_strict_reverse_path: ["all", "default"].map(reverse_path_filter).into_iter().max() == Some(STRICT),
         foreign_networks,
         allows_untracked_tunnel: *allows_untracked_tunnel,
     }

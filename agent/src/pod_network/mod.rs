@@ -2,7 +2,8 @@
 //!
 //! `plan` and `rules` derive the desired state from the nodes in the view and from the `engine_network`. The `task` has
 //! the `installer` apply it, at every change and periodically, and sends the servers a `report` about this host.
-//! `host_problems` and the tests in `probe` judge the result. `short_names` serves Docker's containers.
+//! `host_problems` and the tests in `probe` judge the result. `second_networks` finds the pods that are on other
+//! networks too.
 //!
 //! Invariants:
 //! - Nothing on the host changes while the network is off, except that an engine's network that is left stays guarded.
@@ -20,15 +21,17 @@ mod probe;
 mod report;
 mod routing;
 mod rules;
-pub(crate) mod short_names;
+mod second_networks;
 mod task;
 mod wireguard;
 
 pub use bridges::remove_unused_bridges;
+pub(crate) use engine_network::EngineNetwork;
 pub use engine_network::forget_engine_network;
 pub use engine_settings::EngineSettings;
 pub(crate) use installer::remove_routes;
 pub(crate) use probe::catcher::SEQUENCE as CAUGHT_PROBE_SEQUENCE;
+pub(crate) use rules::sample_tables;
 pub(crate) use task::{Inputs, PodNetwork};
 
 use crate::kernel::keeper::Inventory;

@@ -4,7 +4,8 @@ use super::bridges::{Bridge, GuestBridge};
 use super::plan::{Plan, Tunnel, Via};
 use super::probe;
 use super::report::DEFAULT_ROUTE_PREFIX;
-use crate::kernel::keeper::{Set, Table, TableChain};
+use super::second_networks::SecondAddresses;
+use crate::kernel::keeper::{Set, Table, TableChain, TableFamily};
 use crate::packet::format_mac;
 use crate::plan::Family;
 use crate::plan::host::{ADMITTED_FLOW_MARK, OWN_FLOW_MARK};
@@ -12,8 +13,8 @@ use crate::plan::iptables::rule::MASQUERADE_MARK;
 use crate::plan::nftables::set::family_name;
 use fairlead_proto::model::pod_network::BRIDGE;
 use ipnet::IpNet;
-use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 
 /// After conntrack, and before destination NAT and the host's firewall.
 const EARLY: i32 = -140;
@@ -53,6 +54,9 @@ pub(super) struct Host {
     pub bridged_ranges: Vec<IpNet>,
     /// A container on several networks may send through these too.
     pub guest_bridges: Vec<GuestBridge>,
+    pub second_addresses: SecondAddresses,
+    /// Whether containers and their bridges drop IPv4 packets whose replies would take another way.
+    pub has_strict_reverse_path: bool,
     /// The networks and hosts that may lie in the pod network's range without being part of it.
     pub foreign_networks: Vec<IpNet>,
     /// Whether the host's firewall lets the tunnel's packets pass if they are not tracked.
@@ -110,6 +114,7 @@ pub(super) fn table(plan: &Plan, host: &Host) -> Table {
     let mut chains = vec![
         TableChain::regular("refuse", refuse()),
         TableChain::regular("by-gateway", by_gateway(plan, host)),
+        TableChain::regular("second-networks", second_networks(plan, host)),
         TableChain::base("prerouting", "filter hook prerouting", EARLY, prerouting(plan)),
         TableChain::base("input", "filter hook input", EARLY, input(plan)),
         TableChain::base("forward", "filter hook forward", EARLY, forward(plan, host)),
@@ -126,6 +131,48 @@ pub(super) fn table(plan: &Plan, host: &Host) -> Table {
         chains.push(TableChain::base("no-clear-text", "filter hook postrouting", EARLY, no_clear_text(plan)));
     }
     Table { sets: sets(plan, host), chains }
+}
+
+/// Returns typical tables, with which a host can be tested.
+pub(crate) fn sample_tables() -> Vec<(TableFamily, Table)> {
+    let address = IpAddr::from(Ipv4Addr::new(192, 0, 2, 0));
+    let ranges = vec![IpNet::new_assert(address, 24)];
+    let plan = Plan {
+        cluster_cidrs: ranges.clone(),
+        cidrs: ranges,
+        tunnel: Tunnel::Vxlan { local: address, mac: [0; 6] },
+        path_mtu: 0,
+        link_mtu: 0,
+        peers: BTreeMap::new(),
+        routes: BTreeMap::new(),
+        neighbours: BTreeMap::new(),
+        remotes: BTreeMap::new(),
+        wireguard_peers: BTreeMap::new(),
+        node_addresses: BTreeSet::from([address]),
+        has_nat: false,
+    };
+    vec![(TableFamily::Inet, table(&plan, &Host::default())), (TableFamily::Ip, probe::catcher::table(Family::V4))]
+}
+
+/// Makes a pod whose default route leads through another network look and work like any other.
+fn second_networks(plan: &Plan, host: &Host) -> Vec<String> {
+    // The data plane has marked the connections of such an address to ClusterIPs for masquerading.
+    let unmark = format!("meta mark set meta mark & {:#x}", !MASQUERADE_MARK);
+    let (mut to_pods, mut from_pods) = (Vec::new(), Vec::new());
+    for (second, pod) in &host.second_addresses {
+        let Some(own) = plan.cidrs.iter().find(|own| own.contains(pod)) else { continue };
+        let ip = keyword(own);
+        if host.has_strict_reverse_path && pod.is_ipv4() {
+            // The pod takes only packets from its own subnet on that interface.
+            to_pods.push(format!("ip daddr {pod} ip saddr != {own} {unmark} masquerade"));
+        }
+        if !host.masquerade_all {
+            // The reply must pass this host to be translated back.
+            let bypasses_host = if host.lacks_bridge_table { *own } else { IpNet::from(*pod) };
+            from_pods.push(format!("{ip} saddr {second} {ip} daddr != {bypasses_host} {unmark} snat {ip} to {pod}"));
+        }
+    }
+    [to_pods, from_pods].concat()
 }
 
 /// Selects the packets for the pod network whose next hop lies outside it.
@@ -303,8 +350,9 @@ fn forward(plan: &Plan, host: &Host) -> Vec<String> {
 
 /// Keeps the source address between pods, and masquerades what leaves or enters the pod network.
 fn source_nat(plan: &Plan, host: &Host) -> Vec<String> {
+    let mut rules = FAMILIES.map(|ip| format!("{ip} daddr @{ip}-pods jump second-networks")).to_vec();
     // The data plane masquerades such a packet and clears the mark, which the tunnel's outer packet would inherit.
-    let mut rules = vec![format!("meta mark & {MASQUERADE_MARK:#x} != 0 return")];
+    rules.push(format!("meta mark & {MASQUERADE_MARK:#x} != 0 return"));
     if host.lacks_bridge_table {
         // Only this makes the reply of an endpoint on the client's own bridge pass the host, to be translated back.
         for own in &plan.cidrs {

@@ -4,7 +4,8 @@ use super::engine_network::{self, EngineObserver};
 use super::installer::{Installer, Observed};
 use super::plan::{self, Intent};
 use super::probe::{self, Applied};
-use super::{Options, bridges, report, short_names};
+use super::second_networks::{self, SecondAddresses};
+use super::{Options, bridges, report};
 use crate::host::conditions::Reporter;
 use crate::kernel::linux::spawn_in_namespace;
 use crate::kernel::network::Network;
@@ -56,8 +57,8 @@ pub(crate) struct PodNetwork {
     installer: Arc<Mutex<Installer>>,
     observer: Arc<Mutex<EngineObserver>>,
     engine_networks: watch::Receiver<BTreeMap<PathBuf, EngineNetworks>>,
-    /// The containers' search domains at the last sync.
-    search_domains: BTreeSet<String>,
+    /// What the last sync knew about the containers.
+    containers: ContainerFacts,
     /// Whether the last sync found a sign of an engine's network.
     has_engine_network: bool,
     /// Until then, the report waits for the engines' first answers.
@@ -76,7 +77,7 @@ impl PodNetwork {
             installer: Arc::new(Mutex::new(Installer::new(options.clone()))),
             observer: Arc::new(Mutex::new(EngineObserver::new(inputs.engines.clone(), options.state_dir.clone()))),
             engine_networks: inputs.engines.networks.subscribe(),
-            search_domains: BTreeSet::new(),
+            containers: ContainerFacts::default(),
             has_engine_network: false,
             report_deadline: None,
             applied: watch::Sender::new(Applied { intent: intent.clone(), bridge: None, problem: None }),
@@ -108,8 +109,6 @@ impl PodNetwork {
             },
             cancel.clone(),
         );
-        let hidden =
-            short_names::report_hidden(self.inputs.engines.clone(), self.inputs.shared.clone(), self.reporter.clone());
         let keep = async {
             loop {
                 self.wait_until_due().await;
@@ -120,7 +119,7 @@ impl PodNetwork {
             }
         };
         // The probes end by themselves, after they have left the bridge.
-        tokio::join!(cancel.run_until_cancelled(keep), cancel.run_until_cancelled(hidden), probe);
+        tokio::join!(cancel.run_until_cancelled(keep), probe);
     }
 
     /// Returns when the next sync is due. A host that has nothing to do with the pod network is never polled.
@@ -137,7 +136,7 @@ impl PodNetwork {
             Ok(()) = self.inputs.node_ip.changed() => {}
             Ok(()) = self.inputs.allows_untracked_tunnel.changed(), if is_on => {}
             Ok(()) = self.engine_networks.changed() => {}
-            () = search_domains_change(&self.inputs.engines, &self.search_domains), if self.has_engine_network => {}
+            () = self.containers.changed(&self.inputs.engines), if self.has_engine_network => {}
             () = async { drop(engines_answer.await) }, if deadline.is_some() => self.report_deadline = None,
             () = sleep(SYNC_INTERVAL), if is_on || self.has_engine_network => {}
             () = drift, if is_on => {}
@@ -163,7 +162,7 @@ impl PodNetwork {
         let servers = self.inputs.shared.cluster().servers.iter().map(SocketAddr::ip).collect();
         let allows_untracked_tunnel = *self.inputs.allows_untracked_tunnel.borrow_and_update();
         self.engine_networks.mark_unchanged();
-        self.search_domains = engine_network::search_domains(&self.inputs.engines);
+        self.containers = ContainerFacts::read(&self.inputs.engines);
         let work = move || {
             let engines = observer.locked().observe();
             let has_engine_network = !bridges::engine_bridge_names(&network, &engines).is_empty();
@@ -197,12 +196,27 @@ impl PodNetwork {
     }
 }
 
-/// Returns once the containers have other search domains than `known`.
-async fn search_domains_change(engines: &EngineLink, known: &BTreeSet<String>) {
-    let mut inventories = engines.inventories.subscribe();
-    while engine_network::search_domains(engines) == *known {
-        // `engines` holds a sender, so this cannot fail.
-        let _ = inventories.changed().await;
+/// The part of the engines' inventories that a sync depends on.
+#[derive(Default, PartialEq)]
+struct ContainerFacts {
+    search_domains: BTreeSet<String>,
+    second_addresses: SecondAddresses,
+}
+
+impl ContainerFacts {
+    fn read(engines: &EngineLink) -> Self {
+        Self {
+            search_domains: engine_network::search_domains(engines),
+            second_addresses: second_networks::find(engines),
+        }
+    }
+
+    async fn changed(&self, engines: &EngineLink) {
+        let mut inventories = engines.inventories.subscribe();
+        while Self::read(engines) == *self {
+            // `engines` holds a sender, so this cannot fail.
+            let _ = inventories.changed().await;
+        }
     }
 }
 

@@ -381,3 +381,16 @@ impl PolicyTable {
         reading
     }
 }
+
+/// Returns typical tables, with which a host can be tested.
+pub(crate) fn sample_tables() -> Vec<(TableFamily, Table)> {
+    let layout = Layout {
+        may_rewrite_headers: may_rewrite_headers(),
+        probing_users: vec![0],
+        restricts_addresses: true,
+        restricts_users: true,
+        ..Layout::default()
+    };
+    let table = render::table(fixed_chains::host_table(&layout), &super::compiler::ruleset::Ruleset::default());
+    vec![(TableFamily::Inet, table)]
+}

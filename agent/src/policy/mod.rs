@@ -29,6 +29,7 @@ mod task;
 mod users;
 
 pub use commands::HostPolicy;
+pub(crate) use enforcer::sample_tables;
 
 use crate::host::conditions::Reporter;
 use crate::kernel::keeper::Inventory;

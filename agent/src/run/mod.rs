@@ -4,6 +4,7 @@
 //! tasks.
 
 mod failover;
+pub(crate) mod feature_trial;
 pub mod modes;
 mod node_ips;
 mod pod_network;
@@ -147,11 +148,7 @@ async fn start_dns(
     let Some(options) = options.dns.clone().map(|dns| dns.restricted(mode, options.manage_network)) else {
         return Ok(StartedDns::default());
     };
-    let server = NodeDns::open(config, &options, certificate.clone()).await?;
-    let listener = server.as_ref().map(|server| server.address);
-    if let Some(server) = server {
-        tasks.spawn("dns", server.serve_on_thread(cancel.clone()));
-    }
+    let listener = NodeDns::start(config, &options, certificate.clone(), tasks, cancel.clone()).await?;
     let node_local = dns::prepare_address(options.listen, config.netns.clone(), mode).await;
     Ok(StartedDns { listener, node_local })
 }
@@ -162,7 +159,11 @@ async fn start_dns(
 /// # Errors
 /// Returns [`AgentError`] if the port cannot be bound or the node's certificate cannot be read.
 pub async fn run_dns_standby(config: Config, options: RunOptions, cancel: CancellationToken) -> Result<(), AgentError> {
-    let mode = modes::resolve(config.mode, config.netns.clone()).await?;
+    // The host's names depend on the standby, even if the data plane that the agent should use is not available.
+    let mode = match modes::resolve(config.mode, config.netns.clone()).await {
+        Ok(mode) => mode,
+        Err(_) => modes::resolve(Mode::Auto, config.netns.clone()).await?,
+    };
     let options = options.dns.map(|dns| dns.restricted(mode, options.manage_network));
     if let Some(options) = options.filter(|dns| dns.listen == DnsListen::NodeLocal) {
         return dns::standby::run(&config, &options, mode, cancel).await;

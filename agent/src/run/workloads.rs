@@ -1,6 +1,7 @@
 //! Starts workload discovery and the hold socket.
 
 use crate::config::Config;
+use crate::dns::container_names;
 use crate::error::AgentError;
 use crate::host::Host;
 use crate::sync::SyncClient;
@@ -69,6 +70,10 @@ pub(super) fn start(
     let report_denials = permission::report(engines.inventories.subscribe(), host.reporter());
     let until_cancelled = cancel.clone().run_until_cancelled_owned(report_denials);
     tasks.spawn_infallible("engine permissions", async move { until_cancelled.await.unwrap_or(()) });
+    let watch_names =
+        container_names::watch(engines.clone(), shared.clone(), host.reporter(), config.state_dir.clone());
+    let until_cancelled = cancel.clone().run_until_cancelled_owned(watch_names);
+    tasks.spawn_infallible("container names", async move { until_cancelled.await.unwrap_or(()) });
     let socket = config.state_dir.join(hold::SOCKET);
     let aliases = workloads.aliases();
     tasks.spawn_infallible("hold", hold::serve_with_sources(socket, hold_context, aliases, engines, cancel.clone()));

@@ -17,6 +17,7 @@ pub use crate::compat::workload::container::*;
 const LABEL_PREFIX: &str = "fairlead.io/";
 /// The label that names a workload. It is required.
 pub(super) const NAME_LABEL: &str = "fairlead.io/name";
+const ONE_OFF_LABEL: &str = "com.docker.compose.oneoff";
 
 /// Not a label of the engine's: the container's addresses in the pod network, separated by a comma.
 pub(super) const POD_ADDRESSES: &str = "/pod-addresses";
@@ -97,12 +98,20 @@ fn parse_labels(container: &Container) -> Result<ShortForm, String> {
     Ok(short)
 }
 
-/// Builds the workload of a container whose labels are valid, but which has no address or published port for a pod.
-/// Returns `None` for any other container.
+/// Returns whether `docker compose run` made the container. It has its service's labels, but runs another command.
+pub(super) fn is_one_off(container: &Container) -> bool {
+    container.labels.get(ONE_OFF_LABEL).is_some_and(|value| value.eq_ignore_ascii_case("true"))
+}
+
+/// Builds the workload of a container whose labels are valid, but which is a one-off, or has no address or published port
+/// for a pod. Returns `None` for any other container.
 pub(super) fn to_unpublished_workload(container: &Container, origin: String) -> Option<Workload> {
-    let short = parse_labels(container).ok()?;
+    let mut short = parse_labels(container).ok()?;
     let has_address = container.host_network || short.address.is_some() || container.labels.contains_key(POD_ADDRESSES);
-    if has_address || bindings::choose_location(&container.published, &short.ports).is_ok() {
+    if is_one_off(container) {
+        // That address is the real replica's.
+        short.address = None;
+    } else if has_address || bindings::choose_location(&container.published, &short.ports).is_ok() {
         return None;
     }
     let mut form = short.into_spec().ok()?;

@@ -109,9 +109,10 @@ impl Engine {
     /// Lists the containers, and inspects those that may have changed. With `full_scan`, that is every workload.
     async fn scan(&mut self, full_scan: bool, is_new_session: bool) -> Result<(), EngineError> {
         self.tracker.wants_names = self.wants_names();
-        let list = self.client.list(self.tracker.wants_names).await?;
-        let needs_networks =
-            |summary: &ContainerSummary| summary.is_publishing() && (is_new_session || self.tracker.is_new(summary));
+        let list = self.client.list().await?;
+        let needs_networks = |summary: &ContainerSummary| {
+            (summary.is_publishing() || summary.is_in_pod_network()) && (is_new_session || self.tracker.is_new(summary))
+        };
         if !self.tracker.info.is_rootless && list.iter().any(needs_networks) {
             self.tracker.info.set_networks(&self.client.optional_json("/networks").await?);
         }

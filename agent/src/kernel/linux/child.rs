@@ -44,7 +44,7 @@ pub(super) fn run(program: &str, arguments: &[&str], input: &str, stall_limit: D
     if count_abandoned(program) >= MAX_ABANDONED {
         return Err(io::Error::new(io::ErrorKind::TimedOut, "earlier runs still hang, although they were killed"));
     }
-    let mut command = Command::new(program);
+    let mut command = system_command(program);
     command.args(arguments).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).env("LC_ALL", "C");
     let (stage, (sender, output)) = (Arc::new(Mutex::new(Stage::Starting)), mpsc::channel());
     let (thread_stage, input) = (stage.clone(), input.to_owned());
@@ -106,6 +106,20 @@ fn cpu_ticks(pid: Pid) -> Option<u64> {
     let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The second field is the program's name in parentheses, which may contain spaces.
     stat.rsplit_once(')')?.1.split_whitespace().skip(11).take(4).map(|field| field.parse::<u64>().ok()).sum()
+}
+
+/// Returns a command that also finds `program` among the administrator's programs. After a plain `su` or under cron,
+/// they are not on `PATH`.
+#[must_use]
+pub fn system_command(program: &str) -> Command {
+    let mut command = Command::new(program);
+    let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
+    // Setting the variable makes starting a program slower.
+    if !std::env::split_paths(&path).any(|directory| directory.as_os_str() == "/usr/sbin") {
+        path.push(":/usr/local/sbin:/usr/sbin:/sbin");
+        command.env("PATH", path);
+    }
+    command
 }
 
 #[cfg(test)]

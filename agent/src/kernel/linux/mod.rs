@@ -1,7 +1,7 @@
 //! Linux backends that read and change the kernel state of the host or of a network namespace, over netlink and through
 //! the iptables and nft programs.
 
-mod child;
+pub(crate) mod child;
 mod conntrack;
 mod dump;
 pub(crate) mod guest_ports;

@@ -194,19 +194,15 @@ impl EngineClient {
     }
 
     /// Lists the workloads, after them the other containers that publish a port, and last those on the pod network
-    /// and, if these are wanted, those that resolve names through the engine.
-    pub async fn list(&self, with_resolver_clients: bool) -> Result<Vec<ContainerSummary>, EngineError> {
+    /// and those that resolve names through the engine.
+    pub async fn list(&self) -> Result<Vec<ContainerSummary>, EngineError> {
         let mut list = self.json("/containers/json?all=1", REQUEST_TIMEOUT).await?;
         list.as_array_mut().into_iter().flatten().for_each(restore_stopping_state);
         let mut summaries: Vec<ContainerSummary> = serde_json::from_value(list)
             .map_err(|error| EngineError::InvalidMessage(self.name(), error.to_string()))?;
-        summaries.retain(|summary| {
-            summary.is_workload()
-                || summary.is_publishing()
-                || summary.is_in_pod_network()
-                || (with_resolver_clients && summary.uses_resolver())
-        });
-        summaries.sort_by_key(|summary| (!summary.is_workload(), !summary.is_publishing()));
+        summaries.retain(|summary| summary.is_workload() || summary.is_publishing() || summary.uses_resolver());
+        summaries
+            .sort_by_key(|summary| (!summary.is_workload(), !summary.is_publishing(), !summary.is_in_pod_network()));
         summaries.truncate(MAX_CONTAINERS);
         Ok(summaries)
     }

@@ -68,7 +68,7 @@ pub(crate) struct Inventory {
     pub running: Vec<RunningContainer>,
     /// The runs of the claims that may be outdated, because an inspection is pending.
     pub unconfirmed: BTreeSet<String>,
-    /// How Docker's containers resolve names, if Docker has the pod network.
+    /// How the containers in user-defined networks resolve names.
     pub names: Vec<NameSettings>,
 }
 
@@ -79,6 +79,8 @@ pub(crate) struct RunningContainer {
     pub is_labelled: bool,
     /// Its addresses in all its networks; none if it is rootless.
     pub addresses: Vec<IpAddr>,
+    /// Those of them in the networks through which its default route may lead.
+    pub default_sources: Vec<IpAddr>,
     pub published: Vec<PortBinding>,
     /// The host's user as which it connects, if it has the host's network and that user is known. Otherwise empty.
     pub host_user: String,

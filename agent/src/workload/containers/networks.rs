@@ -3,7 +3,8 @@
 use fairlead_proto::model::pod_network::ENGINE_NETWORK;
 use ipnet::IpNet;
 use serde_json::Value;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
 /// From this version on, Docker drops packets that other hosts route to a container, unless its network allows them.
 const FIRST_PROTECTING_DOCKER: u32 = 28;
@@ -35,12 +36,17 @@ pub(crate) enum FirewallBackend {
     Nftables,
 }
 
-/// The settings of a Docker container that decide what short names mean.
+/// The settings of a container that decide what short names mean.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct NameSettings {
-    /// Its addresses in the pod network; empty unless it runs there.
-    pub pod_addresses: Vec<String>,
-    /// The names by which other containers in the pod network reach it, in lower case.
+    pub is_podman: bool,
+    /// Its user-defined networks, each with the addresses that it has there while it runs.
+    pub networks: BTreeMap<String, Vec<IpAddr>>,
+    /// Its Compose project.
+    pub project: Option<String>,
+    /// The name of its workload, if it is labelled.
+    pub workload: Option<String>,
+    /// The names by which other containers reach it, in lower case.
     pub names: BTreeSet<String>,
     /// Its own search domains, which replace the host's.
     pub search_domains: Vec<String>,
@@ -127,19 +133,23 @@ fn docker_protection(info: &Value, options: &Value, subnets: &[IpNet]) -> Option
 }
 
 impl NameSettings {
-    /// Reads Docker's response to `/containers/ID/json`.
+    /// Returns its addresses in the pod network.
+    pub fn pod_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        self.networks.get(ENGINE_NETWORK).into_iter().flatten().copied()
+    }
+
+    /// Reads the response to `/containers/ID/json`, for the settings that the list of containers lacks.
     pub(super) fn new(inspected: &Value) -> Self {
-        let attachment = &inspected["NetworkSettings"]["Networks"][ENGINE_NETWORK];
-        let addresses = ["IPAddress", "GlobalIPv6Address"].into_iter().filter_map(|key| attachment[key].as_str());
-        let name = inspected["Name"].as_str().map(|name| name.trim_start_matches('/'));
-        let names = texts(&attachment["Aliases"]).chain(texts(&attachment["DNSNames"])).chain(name);
+        let attachments = inspected["NetworkSettings"]["Networks"].as_object().into_iter().flat_map(|all| all.values());
+        let names =
+            attachments.flat_map(|attachment| texts(&attachment["Aliases"]).chain(texts(&attachment["DNSNames"])));
         let settings = &inspected["HostConfig"];
         let ndots = texts(&settings["DnsOptions"]).filter_map(|option| option.strip_prefix("ndots:")).last();
         Self {
-            pod_addresses: addresses.filter(|text| !text.is_empty()).map(str::to_owned).collect(),
             names: names.map(str::to_ascii_lowercase).collect(),
             search_domains: texts(&settings["DnsSearch"]).map(str::to_owned).collect(),
             searches_first: ndots.is_some_and(|dots| dots != "0"),
+            ..Self::default()
         }
     }
 }

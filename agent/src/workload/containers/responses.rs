@@ -10,6 +10,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 const SIGTERM: i64 = 15;
+/// The networks in which containers do not find each other by name.
+const BUILT_IN_NETWORKS: [&str; 6] = ["bridge", "host", "none", "podman", "pasta", "slirp4netns"];
 
 /// The properties of an engine that affect how its responses are read.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -110,10 +112,19 @@ pub(super) fn restore_stopping_state(summary: &mut Value) {
 }
 
 impl ContainerSummary {
-    /// Returns whether the container is on a network on which Docker's own resolver answers.
+    /// Returns whether the container is on a network on which the engine's own resolver answers.
     pub(super) fn uses_resolver(&self) -> bool {
+        !self.user_networks().is_empty()
+    }
+
+    /// Returns the container's addresses in each user-defined network.
+    pub(super) fn user_networks(&self) -> BTreeMap<String, Vec<IpAddr>> {
+        let addresses = |attachment: &Option<Attachment>| {
+            attachment.iter().flat_map(|it| [&it.ipv4, &it.ipv6]).filter_map(|text| text.parse().ok()).collect()
+        };
         let networks = self.network_settings.iter().flat_map(|settings| settings.networks.iter().flatten());
-        networks.map(|(name, _)| name.as_str()).any(|name| !matches!(name, "bridge" | "host" | "none"))
+        let user_defined = networks.filter(|(name, _)| !BUILT_IN_NETWORKS.contains(&name.as_str()));
+        user_defined.map(|(name, attachment)| (name.clone(), addresses(attachment))).collect()
     }
 
     /// Returns whether the container runs on the pod network.

@@ -21,6 +21,8 @@ const MAX_PUBLISHED: usize = 16_384;
 const SIGKILL: i64 = 9;
 /// The label that Docker Compose and podman-compose put on a project's containers.
 const PROJECT_LABEL: &str = "com.docker.compose.project";
+/// The label with the name of a container's Compose service.
+const SERVICE_LABEL: &str = "com.docker.compose.service";
 /// Time beyond its stop timeout after which a container that received its stop signal counts as running again.
 const STOP_MARGIN: Duration = Duration::from_secs(10);
 /// Delay before a failed inspection is repeated.
@@ -87,7 +89,8 @@ impl Tracker {
             let may_differ =
                 full_scan || (self.info.is_podman && !known.health.is_empty() && known.status == "running");
             let has_changed = entry.summary != summary || known.status != summary.state;
-            let needs_details = is_workload || self.wants_names || (self.info.is_podman && !self.info.is_rootless);
+            let is_reachable = !self.info.is_rootless && (summary.is_publishing() || summary.is_in_pod_network());
+            let needs_details = is_workload || self.wants_names || (self.info.is_podman && is_reachable);
             let lacks_names = self.wants_names && !entry.is_inspected && !entry.is_in_flight && entry.failure.is_none();
             entry.is_stale |= needs_details && (has_changed || lacks_names || (is_workload && may_differ));
             if !entry.is_inspected {
@@ -156,7 +159,7 @@ impl Tracker {
             claims: entries().flat_map(|entry| entry.claims(socket, &self.info)).collect(),
             running: entries().filter_map(|entry| entry.running(socket, &self.info)).collect(),
             unconfirmed: pending.map(|entry| container::run_id(&entry.container)).collect(),
-            names: entries().filter(|_| self.wants_names).map(|entry| entry.names.clone()).collect(),
+            names: entries().filter_map(|entry| entry.name_settings(&self.info)).collect(),
             ..Inventory::default()
         }
     }
@@ -184,12 +187,12 @@ impl Tracker {
             let is_known = !entry.is_pending() && container::has_process(&entry.container.status);
             is_known && container::offers_no_port(&entry.container)
         };
-        self.entries.values().filter(|entry| entry.summary.is_workload() && !has_no_pod(entry)).map(list).collect()
+        self.entries.values().filter(|entry| entry.is_replica() && !has_no_pod(entry)).map(list).collect()
     }
 
     pub fn snapshot(&self, socket: &Socket, requests: &Requests, now: Instant) -> SourceSnapshot {
         let mut snapshot = SourceSnapshot { alive: Some(BTreeSet::new()), ..SourceSnapshot::default() };
-        for entry in self.entries.values().filter(|entry| entry.summary.is_workload()) {
+        for entry in self.entries.values().filter(|entry| entry.is_replica()) {
             entry.add_to_snapshot(socket.origin(&entry.container.name), requests, now, &mut snapshot);
         }
         if !self.info.is_rootless {
@@ -220,6 +223,24 @@ impl Tracker {
 }
 
 impl Entry {
+    fn is_replica(&self) -> bool {
+        self.summary.is_workload() && !container::is_one_off(&self.container)
+    }
+
+    fn name_settings(&self, engine: &EngineInfo) -> Option<NameSettings> {
+        let known = &self.container;
+        let mut settings = NameSettings {
+            is_podman: engine.is_podman,
+            networks: Some(self.summary.user_networks()).filter(|networks| !networks.is_empty())?,
+            project: known.labels.get(PROJECT_LABEL).cloned(),
+            workload: known.labels.get(container::NAME_LABEL).cloned(),
+            ..self.names.clone()
+        };
+        let service = known.labels.get(SERVICE_LABEL).filter(|_| !container::is_one_off(known));
+        settings.names.extend(service.into_iter().chain([&known.name]).map(|name| name.to_ascii_lowercase()));
+        Some(settings)
+    }
+
     /// Returns whether an inspection is due, is in flight or has failed.
     fn is_pending(&self) -> bool {
         self.is_stale || self.is_in_flight || self.failure.is_some()
@@ -238,6 +259,12 @@ impl Entry {
             run: container::run_id(known),
             is_labelled: self.summary.is_workload(),
             addresses: self.summary.all_addresses(engine),
+            // podman adds a default route for each network.
+            default_sources: if engine.is_podman {
+                self.summary.all_addresses(engine)
+            } else {
+                known.addresses.clone()
+            },
             published: known.published.clone(),
             host_user: host_user.to_owned(),
             unpublished: container::to_unpublished_workload(known, socket.origin(&known.name))
