@@ -1,18 +1,21 @@
 //! Carries out the steps of a plan.
 
 use super::plan::{RESOLVED_UNIT, STANDBY_UNIT, Step};
+use crate::system::command;
 use crate::system::files::replace;
 use crate::system::systemd::systemctl;
 use anyhow::Context as _;
-use fairlead_server_dns::host_resolvers::RESOLV_CONF;
+use fairlead_server_dns::host_resolvers::{ForwardingVpn, RESOLV_CONF};
 use std::fs::{self, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};
 use std::path::Path;
 
 /// Runs one step on the files below `root`.
 pub fn run(root: &Path, step: &Step) -> anyhow::Result<()> {
+    let resolv_conf = ForwardingVpn::find(root).map_or(RESOLV_CONF, |vpn| vpn.saved_file);
     let result = match step {
-        Step::Write(RESOLV_CONF, bytes) if root.join(RESOLV_CONF).exists() => overwrite(&root.join(RESOLV_CONF), bytes),
+        Step::Write(RESOLV_CONF, bytes) if root.join(resolv_conf).exists() => overwrite(&root.join(resolv_conf), bytes),
+        Step::Remove(RESOLV_CONF) => remove(root, resolv_conf),
         Step::Write(path, bytes) => replace(&root.join(path), bytes),
         Step::Remove(path) => remove(root, path),
         Step::RestartResolved => {
@@ -30,6 +33,15 @@ pub fn run(root: &Path, step: &Step) -> anyhow::Result<()> {
         };
         anyhow::anyhow!("failed to {step}: {error}{hint}")
     })
+}
+
+/// Makes a VPN client forward to the name servers that its saved file lists now.
+pub fn reload(vpn: ForwardingVpn) -> anyhow::Result<()> {
+    anyhow::ensure!(!vpn.reload_commands.is_empty(), "it has no command for that");
+    let commands = vpn.reload_commands.iter().filter_map(|words| words.split_first());
+    // The last command undoes the first, so it runs even after an error.
+    let results: Vec<_> = commands.map(|(program, arguments)| command::change(program, arguments).map(drop)).collect();
+    results.into_iter().collect()
 }
 
 fn enable_standby() -> anyhow::Result<()> {

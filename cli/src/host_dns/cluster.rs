@@ -79,6 +79,17 @@ pub async fn discover(
     })
 }
 
+/// Returns the addresses of the members that this host's agent has last heard of, in order of preference.
+///
+/// # Errors
+/// Fails if the agent's configuration cannot be read.
+pub async fn members(global: &GlobalOptions) -> anyhow::Result<Vec<IpAddr>> {
+    let file: AgentSettings = settings::read_daemon_settings(global.settings_file(), Path::new(AGENT_CONFIG_FILE))?;
+    let state_dir = file.state_dir.unwrap_or_else(|| AGENT_STATE_DIR.into());
+    let addresses = resolve(&fairlead_agent::saved_members(&state_dir)).await;
+    Ok(spread(addresses, &host_name().unwrap_or_default()))
+}
+
 /// Returns the distinct IP addresses of `HOST[:PORT]` entries. Entries that do not resolve are reported and skipped.
 async fn resolve(servers: &[String]) -> Vec<IpAddr> {
     let lookups = servers.iter().take(MAX_SERVERS).map(|server| async move {

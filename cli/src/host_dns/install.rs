@@ -22,13 +22,20 @@ pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow
     let mode = plan::select_mode(&host, args.mode)?;
     host.uses_tls = uses_tls(&host, mode).await?;
     host.leased = leased_servers(Path::new("/"));
-    host.avoids_restart = args.avoids_restart;
+    host.avoids_restart = args.is_part_of_set_up;
     let cluster = cluster::discover(global, args.state_dir, args.cluster_domain).await?;
     let own = upstreams::own(&host.files).await;
     let needs =
         probe::Needs { upstreams: &own, uses_tls: host.uses_tls, allows_other_upstreams: args.allow_other_upstreams };
     let name_servers = probe::select_name_servers(&cluster, &needs).await?;
-    let settings = Settings { name_servers, domain: cluster.domain, namespace: namespace.into(), ndots: args.ndots };
+    let has_chosen_servers = !args.is_part_of_set_up && global.server.iter().any(|server| !server.is_empty());
+    let settings = Settings {
+        name_servers,
+        follows_members: cluster.is_node && !has_chosen_servers,
+        domain: cluster.domain,
+        namespace: namespace.into(),
+        ndots: args.ndots,
+    };
     let plan = plan::install(&host, mode, &settings)?;
     print_line(&format!("name servers: {}", render::join(&settings.name_servers)));
     print_line(&format!("search domains: {}", settings.search_list(&[]).join(" ")));

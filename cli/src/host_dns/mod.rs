@@ -5,11 +5,13 @@
 //! - `render` and `plan` are pure: they turn the host's files into a list of steps.
 //! - `apply` carries out the steps.
 //! - `verify` compares look-ups before and after them.
-//! - `refresh` repeats the set-up after another program has replaced `/etc/resolv.conf`.
+//! - `refresh` repeats the set-up after another program has replaced `/etc/resolv.conf`, and `members` after the
+//!   cluster's servers have changed.
 
 mod apply;
 mod cluster;
 mod install;
+mod members;
 mod plan;
 mod probe;
 mod refresh;
@@ -24,7 +26,7 @@ use crate::system::lock::Lock;
 use crate::system::systemd;
 use clap::{Args, Subcommand};
 use fairlead_server_dns::NODE_LOCAL_ADDRESS;
-use fairlead_server_dns::host_resolvers::{HostFiles, own_search_domains};
+use fairlead_server_dns::host_resolvers::{ForwardingVpn, HostFiles, RESOLV_CONF, own_search_domains};
 use plan::{Host, Mode, Step};
 use render::Settings;
 use std::path::{Path, PathBuf};
@@ -55,8 +57,8 @@ pub enum DnsCommand {
     Uninstall(UninstallArgs),
     /// Add Fairlead to /etc/resolv.conf again after another program, such as a DHCP client, has replaced the file
     ///
-    /// The new file's name servers become the upstreams, and its search domains and options are kept. On a node,
-    /// fairlead-dns-refresh.path runs this whenever the file changes.
+    /// The new file's name servers become the upstreams, and its search domains and options are kept. It also replaces
+    /// servers that have left the cluster. On a node, fairlead-dns-refresh.path runs this whenever either changes.
     Refresh,
 }
 
@@ -82,9 +84,9 @@ pub struct InstallArgs {
     /// Also list servers whose upstreams are not this host's name servers. Names may then resolve differently
     #[arg(long)]
     allow_other_upstreams: bool,
-    /// Set by `init` and `join`, whose users do not expect a running resolver to pause.
+    /// Set by `init` and `join`, whose users have chosen no servers, and do not expect a running resolver to pause.
     #[arg(skip)]
-    avoids_restart: bool,
+    is_part_of_set_up: bool,
     /// Test the name servers and print the changes without making them
     #[arg(long)]
     dry_run: bool,
@@ -103,13 +105,13 @@ pub async fn main(global: &GlobalOptions, command: DnsCommand) -> anyhow::Result
     match command {
         DnsCommand::Install(args) => install::install(global, args).await,
         DnsCommand::Uninstall(args) => uninstall(args.dry_run).await,
-        DnsCommand::Refresh => refresh::run().await,
+        DnsCommand::Refresh => refresh::run(global).await,
     }
 }
 
 /// Prints a warning if the host's resolver lists the node-local address. Call it when that address is removed.
 pub fn warn_if_node_local_is_listed() {
-    if plan::lists_node_local(&HostFiles::read(Path::new("/"))) {
+    if plan::lists_node_local(&read_files()) {
         eprintln!(
             "warning: this host's resolver still lists the agent's DNS address {NODE_LOCAL_ADDRESS}, so lookups can be \
              slow or fail; run `fairlead dns uninstall`, or start the agent again"
@@ -119,7 +121,7 @@ pub fn warn_if_node_local_is_listed() {
 
 /// Returns whether the host's resolver is set up for a cluster, even if another program has undone that.
 pub fn is_installed() -> bool {
-    let files = HostFiles::read(Path::new("/"));
+    let files = read_files();
     files.is_installed() || files.installed_copy.is_some()
 }
 
@@ -127,7 +129,7 @@ pub fn is_installed() -> bool {
 /// servers that the agent knows.
 pub async fn install_on_node(global: &GlobalOptions, servers: Option<Vec<String>>, domain: &str) -> anyhow::Result<()> {
     let server = servers.map(|servers| [servers, vec![NODE_LOCAL_ADDRESS.to_string()]].concat()).unwrap_or_default();
-    let files = HostFiles::read(Path::new("/"));
+    let files = read_files();
     let earlier = Settings::installed(&files);
     let args = InstallArgs {
         mode: if files.is_resolv_conf_installed() { Mode::ResolvConf } else { Mode::Auto },
@@ -136,7 +138,7 @@ pub async fn install_on_node(global: &GlobalOptions, servers: Option<Vec<String>
         ndots: earlier.as_ref().and_then(|settings| settings.ndots),
         verify: Vec::new(),
         allow_other_upstreams: false,
-        avoids_restart: true,
+        is_part_of_set_up: true,
         dry_run: false,
     };
     let namespace = global.namespace.clone().or(earlier.map(|settings| settings.namespace));
@@ -183,8 +185,12 @@ async fn lock() -> anyhow::Result<Option<Lock>> {
     }
 }
 
+fn read_files() -> HostFiles {
+    HostFiles::read_behind_vpn(Path::new("/"))
+}
+
 fn inspect_host() -> anyhow::Result<Host> {
-    let files = HostFiles::read(Path::new("/"));
+    let files = read_files();
     let has_dhclient = std::fs::read_dir("/run").into_iter().flatten().flatten().any(|entry| {
         entry.file_name().to_str().is_some_and(|name| name.starts_with("dhclient") && name.ends_with(".pid"))
     });
@@ -212,6 +218,16 @@ fn run_steps(steps: &[Step], dry_run: bool) -> anyhow::Result<()> {
             apply::run(Path::new("/"), step)?;
         }
         print_line(&format!("{step}{}", if dry_run { " (dry run)" } else { "" }));
+        if matches!(step, Step::Write(RESOLV_CONF, _))
+            && !dry_run
+            && let Some(vpn) = ForwardingVpn::find(Path::new("/"))
+        {
+            let ForwardingVpn { name, saved_file, .. } = vpn;
+            print_line(&format!("{name} manages /{RESOLV_CONF}, so the change is in /{saved_file}"));
+            if let Err(error) = apply::reload(vpn) {
+                warn(&format!("{name} still forwards to the former name servers ({error}); restart it"));
+            }
+        }
     }
     Ok(())
 }

@@ -239,9 +239,11 @@ pub fn undo(before: &Host, now: &Host) -> Vec<Step> {
 pub fn refresh(host: &Host) -> anyhow::Result<Plan> {
     let files = &host.files;
     let replaced = replacement(files).map(|current| without_fairlead(current, files));
-    // A file that version 0.3.0 has installed is written again, so that it records the original.
-    let is_outdated =
-        |copy: &Vec<u8>| files.resolv_conf.as_ref() == Some(copy) && render::recorded_original(copy).is_none();
+    // Earlier versions recorded no original, or left out its signature. Such a file is written again.
+    let is_signed = files.backup.as_deref().is_some_and(render::has_signature);
+    let is_complete =
+        |copy: &[u8]| render::recorded_original(copy).is_some() && render::has_signature(copy) == is_signed;
+    let is_outdated = |copy: &Vec<u8>| files.resolv_conf.as_ref() == Some(copy) && !is_complete(copy);
     let outdated = || files.backup.clone().filter(|_| files.installed_copy.as_ref().is_some_and(is_outdated));
     let (Some(original), Some(settings)) = (replaced.or_else(outdated), Settings::installed(files)) else {
         return Ok(Plan::default());

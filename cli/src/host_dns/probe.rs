@@ -11,6 +11,10 @@ use std::time::Duration;
 /// A daemon that has just started may need a moment before it answers, or before it knows this node.
 const ATTEMPTS: u32 = 4;
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
+/// An agent holds a query for up to 1.5 s while its server does not respond.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
+/// How [`inspect::ZoneStatus`] describes SERVFAIL.
+const SERVER_FAILURE: &str = "Server Failure";
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
 /// What a name server must do for the host's outside names.
@@ -97,11 +101,11 @@ fn objection((ip, theirs): &Working, all: &[Working], needs: &Needs<'_>) -> Opti
 
 /// Tests one name server, and returns its upstreams. The error says what is wrong and what to do about it.
 async fn test(address: SocketAddr, domain: &str, needs_recursion: bool) -> Result<Option<Vec<UpstreamInfo>>, String> {
-    let mut result = test_once(address, domain, needs_recursion).await;
-    for _ in 1..ATTEMPTS {
+    let mut result = test_once(address, domain, needs_recursion, false).await;
+    for attempt in 2..=ATTEMPTS {
         if result.is_err() {
             tokio::time::sleep(RETRY_PAUSE).await;
-            result = test_once(address, domain, needs_recursion).await;
+            result = test_once(address, domain, needs_recursion, attempt == ATTEMPTS).await;
         }
     }
     result?;
@@ -110,15 +114,23 @@ async fn test(address: SocketAddr, domain: &str, needs_recursion: bool) -> Resul
     Ok(report.ok().flatten().map(|report| report.upstreams))
 }
 
-async fn test_once(address: SocketAddr, domain: &str, needs_recursion: bool) -> Result<(), String> {
-    let status = inspect::zone_status(address, domain, ATTEMPT_TIMEOUT).await.map_err(|error| {
+async fn test_once(
+    address: SocketAddr,
+    domain: &str,
+    needs_recursion: bool,
+    is_last_attempt: bool,
+) -> Result<(), String> {
+    let time_limit = if address.ip() == NODE_LOCAL_ADDRESS { AGENT_TIMEOUT } else { ATTEMPT_TIMEOUT };
+    let status = inspect::zone_status(address, domain, time_limit).await.map_err(|error| {
         format!(
             "no answer on UDP port {port} ({error}); check that it runs, that its --listen-dns uses port {port}, and \
              that no firewall blocks it",
             port = address.port()
         )
     })?;
-    if let Some(failure) = status.failure {
+    // An agent that is still looking for a server fails only cluster names, and only until it has found one.
+    let is_starting = |failure: &String| address.ip() == NODE_LOCAL_ADDRESS && failure == SERVER_FAILURE;
+    if let Some(failure) = status.failure.filter(|failure| !(is_last_attempt && is_starting(failure))) {
         return Err(format!(
             "it does not serve {domain} ({failure}); check --cluster-domain, and the cluster with `fairlead status`"
         ));

@@ -1,13 +1,14 @@
 //! `dns refresh`: puts the set-up back after another program has replaced `/etc/resolv.conf`.
 //!
-//! It asks no name server, because at boot there may be none yet. As a unit it stays for a while, because systemd
+//! It needs no name server, because at boot there may be none yet. As a unit it stays for a while, because systemd
 //! does not report changes while it runs. A program that undoes every change is answered more and more slowly.
 
 use super::plan::{self, Mode, Step};
-use super::{LOCK, inspect_host, install, lock, run_steps, summarize, warn};
+use super::{LOCK, inspect_host, install, lock, members, read_files, run_steps, summarize, upstreams, warn};
+use crate::options::GlobalOptions;
 use crate::system::lock::Lock;
 use crate::system::notify::notify_ready;
-use fairlead_server_dns::host_resolvers::{HostFiles, RESOLV_CONF, leased_servers};
+use fairlead_server_dns::host_resolvers::{BACKUP, ForwardingVpn, RESOLV_CONF, leased_servers};
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -18,8 +19,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The number of such replacements that are answered at once. At boot, a DHCP client writes the file several times.
 const IMMEDIATE_REFRESHES: u32 = 5;
 const MAX_DELAY: Duration = Duration::from_secs(3_600);
+/// The standby's unit creates this file when it gives the host its own name servers back, because none of Fairlead's works.
+const SUSPENDED_FILE: &str = "/run/fairlead-dns.suspended";
 
-pub(super) async fn run() -> anyhow::Result<()> {
+pub(super) async fn run(global: &GlobalOptions) -> anyhow::Result<()> {
     // `dns install` starts the unit, and may go on for longer than that has to become ready.
     if matches!(Lock::try_acquire(LOCK), Ok(None)) {
         notify_ready().await;
@@ -28,12 +31,27 @@ pub(super) async fn run() -> anyhow::Result<()> {
     // The boot waits only for the first one.
     let is_unit = std::env::var_os("NOTIFY_SOCKET").is_some();
     notify_ready().await;
-    first?;
+    let left_alone = first?;
+    let follow_members = async || {
+        if let Err(error) = members::follow(global).await {
+            warn(&format!("the listed servers stay as they are: {error:#}"));
+        }
+    };
     if !is_unit {
+        follow_members().await;
         return Ok(());
     }
+    let ((), watched) = tokio::join!(follow_members(), answer_replacements(left_alone));
+    watched?;
+    // A new server has had time to start, and systemd has reported no change since this began.
+    follow_members().await;
+    refresh().await.map(drop)
+}
+
+/// Refreshes the file until it has stayed as it is for a while.
+async fn answer_replacements(mut left_alone: Option<Vec<u8>>) -> anyhow::Result<()> {
     for repetition in 1.. {
-        if !is_replaced_soon().await {
+        if !is_replaced_soon(left_alone.as_deref()).await {
             break;
         }
         let delay = delay_before(repetition);
@@ -45,19 +63,42 @@ pub(super) async fn run() -> anyhow::Result<()> {
             ));
             sleep(delay).await;
         }
-        refresh().await?;
+        left_alone = refresh().await?;
     }
     Ok(())
 }
 
-async fn refresh() -> anyhow::Result<()> {
+/// Returns the content of a replacement that must stay.
+async fn refresh() -> anyhow::Result<Option<Vec<u8>>> {
     let _lock = lock().await?;
+    return_file_to_vpn()?;
     for _ in 0..IMMEDIATE_REFRESHES {
+        let files = read_files();
+        if let Some(replacement) = plan::replacement(&files) {
+            let is_suspended = Path::new(SUSPENDED_FILE).exists();
+            if is_suspended || upstreams::is_in_front_of_fairlead(replacement, &files).await {
+                let reason =
+                    if is_suspended { "the DNS standby has failed" } else { "its name server forwards to Fairlead" };
+                warn(&format!("/{RESOLV_CONF} is left as it is, because {reason}"));
+                summarize(&[], "configured", false);
+                return Ok(Some(replacement.to_vec()));
+            }
+        }
         if try_refresh().await? {
-            return Ok(());
+            return Ok(None);
         }
     }
     warn(&format!("another program is still writing /{RESOLV_CONF}"));
+    Ok(None)
+}
+
+/// Version 0.4.0 took the file of a [`ForwardingVpn`] for the host's original. This puts it back.
+fn return_file_to_vpn() -> anyhow::Result<()> {
+    let (root, files) = (Path::new("/"), read_files());
+    let is_taken = ForwardingVpn::find(root).is_none() && files.is_resolv_conf_installed();
+    if is_taken && files.backup.is_some_and(|backup| ForwardingVpn::author_of(&backup, root).is_some()) {
+        std::fs::copy(root.join(BACKUP), root.join(RESOLV_CONF))?;
+    }
     Ok(())
 }
 
@@ -74,7 +115,7 @@ async fn try_refresh() -> anyhow::Result<bool> {
     for step in &plan.steps {
         // The steps before this one wait for the disk, which gives a DHCP client time to write again.
         let is_overwrite = matches!(step, Step::Write(RESOLV_CONF, _));
-        if is_overwrite && std::fs::read(Path::new("/").join(RESOLV_CONF)).ok() != host.files.resolv_conf {
+        if is_overwrite && read_files().resolv_conf != host.files.resolv_conf {
             return Ok(false);
         }
         run_steps(std::slice::from_ref(step), false)?;
@@ -83,11 +124,11 @@ async fn try_refresh() -> anyhow::Result<bool> {
     Ok(true)
 }
 
-async fn is_replaced_soon() -> bool {
+async fn is_replaced_soon(left_alone: Option<&[u8]>) -> bool {
     let deadline = Instant::now() + WATCH_TIME;
     while Instant::now() < deadline {
         sleep(POLL_INTERVAL).await;
-        if plan::replacement(&HostFiles::read(Path::new("/"))).is_some() {
+        if plan::replacement(&read_files()).is_some_and(|current| Some(current) != left_alone) {
             return true;
         }
     }

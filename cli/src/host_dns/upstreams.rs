@@ -12,6 +12,8 @@ use std::time::Duration;
 const TIME_LIMIT: Duration = Duration::from_secs(4);
 /// Time limit for a listener of Fairlead, or a program on this host.
 const LOCAL_TIME_LIMIT: Duration = Duration::from_secs(1);
+/// Service names do not resolve while a new name server is tested.
+const FORWARDER_TIME_LIMIT: Duration = Duration::from_millis(300);
 /// dnsmasq without inotify looks at resolv.conf once a second.
 const RELOAD_TIME: Duration = Duration::from_millis(1_200);
 /// Files in which an administrator or other programs keep the network's current name servers.
@@ -37,6 +39,17 @@ pub async fn own(files: &HostFiles) -> Vec<SocketAddr> {
 
 async fn leads_to_fairlead(server: SocketAddr) -> bool {
     matches!(inspect::ask(server, &Request::List, LOCAL_TIME_LIMIT).await, Ok(Some(_)))
+}
+
+/// Returns whether the file that has replaced the installed resolv.conf names a new forwarder in front of Fairlead.
+pub async fn is_in_front_of_fairlead(replacement: &[u8], files: &HostFiles) -> bool {
+    let saved = ResolvConf::parse(files.backup.as_deref().unwrap_or_default()).servers;
+    let is_new = |server: &&Server| {
+        !saved.contains(server) && !server.is_resolved_stub() && !files.fairlead_addresses().contains(&server.ip)
+    };
+    let listed = ResolvConf::parse_effective(replacement).servers;
+    let Some(first) = listed.first().filter(is_new).and_then(host_resolvers::socket_address) else { return false };
+    matches!(inspect::ask(first, &Request::List, FORWARDER_TIME_LIMIT).await, Ok(Some(_)))
 }
 
 /// Returns those of `servers` that run on this host and pass queries on to Fairlead. After a change, they get time to
