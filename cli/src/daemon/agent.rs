@@ -1,6 +1,8 @@
 //! The `fairlead agent` command and its subcommands. Builds the agent's configuration
 //! from flags, environment variables and the TOML file.
 
+mod standby;
+
 use crate::daemon::hold::HoldArgs;
 use crate::daemon::{cancel_on_signal, dns_flags, stop_agent_on_signal};
 use crate::options::GlobalOptions;
@@ -16,6 +18,7 @@ use fairlead_agent::workload::Settings as WorkloadSettings;
 use fairlead_agent::workload::containers::Sockets;
 use fairlead_agent::workload::systemd::Bus;
 use fairlead_agent::{AddressHook, Config, DnsListen, DnsOptions, Mode, RunOptions, Security as AgentSecurity};
+use fairlead_proto::token::JoinToken;
 use fairlead_server::http::Limits;
 use fairlead_server::machine::ranges::Cidrs;
 use fairlead_server::transport::listener::{HttpListener, ListenSocket, Security};
@@ -33,7 +36,7 @@ const DEFAULT_STATE_DIR: &str = "/var/lib/fairlead/agent";
 const DEFAULT_CONFIG_FILE: &str = "/etc/fairlead/agent.toml";
 
 /// Run the node agent. Name the servers with --server. Settings can also come from a TOML file given with --config.
-#[derive(Args, Deserialize, Default)]
+#[derive(Args, Clone, Deserialize, Default)]
 #[serde(deny_unknown_fields, rename_all = "kebab-case", default)]
 pub struct AgentArgs {
     #[command(subcommand)]
@@ -216,7 +219,7 @@ enum OutboundProbes {
     Off,
 }
 
-#[derive(Subcommand)]
+#[derive(Clone, Subcommand)]
 enum AgentCommand {
     /// Run a program whenever this host gains an address of a pool with singleOwner, such as a cloud's floating address
     AddressHook {
@@ -243,6 +246,9 @@ enum AgentCommand {
 
 /// Runs a subcommand, or the agent until a signal stops it. The kernel rules stay in place after the agent stops.
 pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()> {
+    if matches!(args.command, Some(AgentCommand::DnsStandby)) {
+        return standby::run(global, &args).await;
+    }
     let file: AgentArgs = match global.settings_file() {
         explicit_path if args.command.is_some() => {
             settings::read_daemon_settings(explicit_path, Path::new(DEFAULT_CONFIG_FILE))?
@@ -278,15 +284,8 @@ pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()>
         return hold_args.run(&args.state_dir.or(file.state_dir).unwrap_or_else(|| DEFAULT_STATE_DIR.into())).await;
     }
     let (insecure, options) = (global.insecure || file.insecure, run_options(&args, &file)?);
-    if matches!(args.command, Some(AgentCommand::DnsStandby)) {
-        let security = if insecure { AgentSecurity::Plain } else { AgentSecurity::Tls(None) };
-        return run_dns_standby(Config { security, ..build_config(global, args, file)? }, options).await;
-    }
     let listen_metrics = args.listen_metrics.or(file.listen_metrics);
-    let token = settings::load_token(args.token.as_deref(), args.token_file.as_deref())?.map_or_else(
-        || settings::load_token(file.token.as_deref(), file.token_file.as_deref()),
-        |token| Ok(Some(token)),
-    )?;
+    let token = load_token(&args, &file)?;
     let security = if insecure { AgentSecurity::Plain } else { AgentSecurity::Tls(token) };
     let ready = Arc::new(Notify::new());
     let metrics_port = bind_metrics(listen_metrics).await;
@@ -317,12 +316,17 @@ pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()>
     result
 }
 
-/// Runs `agent dns-standby` until a signal stops it.
-async fn run_dns_standby(config: Config, options: RunOptions) -> anyhow::Result<()> {
-    let (ready, cancel) = (Arc::new(Notify::new()), cancel_on_signal()?);
-    let status = || "answers DNS queries while the agent is not running".to_owned();
-    tokio::spawn(notify::run_notifier(ready.clone(), || async { true }, status, cancel.clone()));
-    Ok(fairlead_agent::run_dns_standby(Config { opened: Some(ready), ..config }, options, cancel).await?)
+/// Returns the join token. A node that has joined starts even if that is unusable.
+fn load_token(args: &AgentArgs, file: &AgentArgs) -> anyhow::Result<Option<JoinToken>> {
+    let load = |from: &AgentArgs| settings::load_token(from.token.as_deref(), from.token_file.as_deref()).transpose();
+    let state_dir = args.state_dir.as_deref().or(file.state_dir.as_deref()).unwrap_or(Path::new(DEFAULT_STATE_DIR));
+    match load(args).or_else(|| load(file)).transpose() {
+        Err(error) if matches!(fairlead_agent::view::store::read_cluster(state_dir), Ok(Some(_))) => {
+            tracing::warn!("starting without a join token: {error:#}");
+            Ok(None)
+        }
+        result => result,
+    }
 }
 
 fn run_options(args: &AgentArgs, file: &AgentArgs) -> anyhow::Result<RunOptions> {

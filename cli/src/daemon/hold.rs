@@ -15,7 +15,7 @@ use tokio::process::Command;
 use tokio::signal::unix::{self, SignalKind};
 
 /// Flags of `agent hold`.
-#[derive(Args)]
+#[derive(Args, Clone)]
 pub(super) struct HoldArgs {
     /// Full name of the systemd unit; use %n in a unit file
     #[arg(required_unless_present_any = ["container", "compose_project", "deploy_command"])]
