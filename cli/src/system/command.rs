@@ -1,7 +1,7 @@
 //! Runs external commands with a time limit.
 
 use std::io::Write as _;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::Duration;
 
 /// Runs a command and returns its standard output. Blocks.
@@ -9,7 +9,7 @@ use std::time::Duration;
 /// # Errors
 /// Returns the command's standard error, or why it did not run or finish.
 pub fn run(program: &str, arguments: &[&str], input: &str, timeout: Duration) -> Result<String, String> {
-    let mut command = Command::new(program);
+    let mut command = fairlead_agent::system_command(program);
     command.args(arguments).env("LC_ALL", "C").stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = command.spawn().map_err(|error| format!("{program}: {error}"))?;
     if let Some(mut pipe) = child.stdin.take() {

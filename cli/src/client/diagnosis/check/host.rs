@@ -104,6 +104,8 @@ pub struct HostFacts {
     pub nftables: CheckResult,
     /// The result for each nftables feature. Tested only if the rules were rejected.
     pub nft_features: Vec<(&'static str, CheckResult)>,
+    /// The features that need nftables in every mode and whose rules were rejected, each with the error.
+    pub unsupported_features: Vec<(&'static str, String)>,
     /// Whether the kernel and the installed tools support mode `ipvs`.
     pub ipvs: CheckResult,
     /// The sysctls that mode `ipvs` would change, each with its reason.
@@ -234,6 +236,10 @@ fn check_data_planes(host: &HostFacts) -> Vec<Finding> {
         let details =
             unsupported.chain(missing.map(|module| format!("kernel module {module} is neither built in nor loadable")));
         findings.push(Finding::note(format!("mode {mode} is unavailable: {error}")).with_details(details.collect()));
+    }
+    for (feature, error) in &host.unsupported_features {
+        let text = format!("this host will have no {feature}, because nft cannot load their rules");
+        findings.push(Finding::warn(text, "install or upgrade nftables").with_details(vec![error.clone()]));
     }
     // Without CAP_NET_ADMIN no mode could be tested, which the privileges section already reports.
     if has_capability(host.capabilities, CAPABILITIES[0].0) && modes.iter().all(|(_, result)| result.is_err()) {
@@ -424,6 +430,7 @@ mod tests {
             capabilities: u64::MAX,
             nftables: Ok(()),
             nft_features: Vec::new(),
+            unsupported_features: Vec::new(),
             ipvs: Err("the kernel lacks it".into()),
             ipvs_sysctl_changes: Vec::new(),
             iptables: Ok(()),

@@ -78,6 +78,11 @@ pub fn collect(roles: Roles, data_dir: &Path, skews: Result<Vec<ClockSkew>, Stri
         is_root,
         capabilities: capabilities(),
         nft_features,
+        unsupported_features: if privileged && roles.agent {
+            fairlead_agent::unsupported_features()
+        } else {
+            Vec::new()
+        },
         nftables,
         ipvs_sysctl_changes: preflight(None).map(required_sysctl_changes).unwrap_or_default(),
         ipvs,
