@@ -20,7 +20,7 @@ for purpose in "$@"; do
     dist) packages+=(debian-archive-keyring iproute2 qemu-user-static rpm umoci util-linux) ;;
     package) packages+=(mmdebstrap systemd-container lintian bind9-dnsutils podman runc) ;;
     vm) packages+=(debian-archive-keyring patchelf kmod ipset ipvsadm gcc) ;;
-    qemu) packages+=(busybox-static conntrack cpio kmod debian-archive-keyring) ;;
+    qemu) packages+=(busybox-static conntrack cpio kmod xz-utils debian-archive-keyring) ;;
     bench-pods) packages+=(iperf3 wireguard-tools) ;;
     demo) packages+=(nginx curl bind9-dnsutils procps) ;;
     test) packages+=(age conntrack dbus-daemon curl bind9-dnsutils faketime openssl procps prometheus python3-venv) ;;

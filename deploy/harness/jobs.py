@@ -140,7 +140,7 @@ class VmJob(SandboxJob):
     def start(self, settings: Settings, output: Path, cpu: int) -> int:
         # The kernel and its processes take turns, and handing over between CPUs is slow.
         command = ["taskset", "--cpu-list", cpu, DEPLOY / "vm" / self.definition.vm_script]
-        command += ["-m", "2G", "-t", VM_SECONDS, "-w", output.parent, "--"]
+        command += [*self.definition.vm_flags, "-m", "2G", "-t", VM_SECONDS, "-w", output.parent, "--"]
         # The guest starts in the same directory, where it finds the module.
         command += [sys.executable, "-B", "-m", self.module, settings.binary, "--in-vm", output]
         command += ["--only", self.name, f"--timeout={settings.timeout}", *settings.guest_flags]

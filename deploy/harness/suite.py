@@ -38,6 +38,7 @@ class Scenario:
     # The modes that run in another kernel, and the script in deploy/vm that starts it.
     vm_modes: Sequence[str] = ("ipvs",)
     vm_script: str = "run.sh"
+    vm_flags: Sequence[str] = ()
     download: Download | None = None
     # Purposes for deploy/build/packages.sh, besides those of the suite.
     packages: Sequence[str] = ()

@@ -268,7 +268,8 @@ create_cluster() {
   # shellcheck disable=SC2086
   draw $three
   for host in $three; do roles[$host]=none; done
-  succeeds "$drawn" 'fairlead init --skip-checks'
+  # As after a plain `su`.
+  succeeds "$drawn" 'PATH=/usr/bin:/bin fairlead init --skip-checks'
   roles[$drawn]=server
   for host in $(hosts_with_role none); do
     draw agent server
@@ -308,6 +309,20 @@ expect_check_to_notice_lost_names() {
   held "it fails, until the resolver is set up again"
 }
 
+expect_outside_names_without_agent() {
+  step "outside names while Fairlead cannot start"
+  succeeds flh3 "fairlead dns install --server 169.254.74.53; echo 'listen-metric = 1' >> /etc/fairlead/agent.toml"
+  $hosts cut flh3
+  $hosts boot flh3
+  within 30 "a typo costs the host its names" resolves_offered_name flh3
+  succeeds flh3 'getent hosts hello && sed -i /listen-metric.=/d /etc/fairlead/agent.toml && chmod -x /usr/bin/fairlead
+    systemctl stop fairlead-agent; ! systemctl restart fairlead-dns-standby'
+  within 30 "a broken program costs the host its names" resolves_offered_name flh3
+  succeeds flh3 'chmod +x /usr/bin/fairlead; systemctl start fairlead-agent'
+  expect_working_cluster
+  held "they resolve with a typo in agent.toml and without the program, and Service names return"
+}
+
 phase_dhcp() {
   local host
   step "hosts with DHCP clients"
@@ -323,4 +338,5 @@ phase_lifecycle() {
   build_packages
   for one in ${SEEDS:-$(seq $count)}; do live_through_seed "$one"; done
   expect_check_to_notice_lost_names
+  expect_outside_names_without_agent
 }

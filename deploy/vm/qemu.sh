@@ -1,13 +1,14 @@
 #!/usr/bin/env bash
-# Runs a command as root under Debian 12's own kernel, which has WireGuard, IPVS and all of nftables. qemu emulates the
+# Runs a command as root under a Debian release's kernel, which has WireGuard, IPVS and all of nftables. qemu emulates the
 # machine, so this needs no hardware virtualisation and is slow. The guest has no network card. It sees this machine's files
 # below a layer in memory, and can write only to the folder named with -w.
 # The status is the command's. 125: the guest broke, 124: too late.
-# Usage: qemu.sh [-m MEMORY] [-t SECONDS] [-w FOLDER] -- COMMAND [ARGUMENT…]
+# Usage: qemu.sh [-r RELEASE] [-m MEMORY] [-t SECONDS] [-w FOLDER] -- COMMAND [ARGUMENT…]
 set -euo pipefail
-memory=1G limit=300 folder=""
-while getopts m:t:w: option; do
+memory=1G limit=300 folder="" suite=bookworm
+while getopts r:m:t:w: option; do
   case $option in
+    r) suite=$OPTARG ;;
     m) memory=$OPTARG ;;
     t) limit=$OPTARG ;;
     w) folder=$(realpath "$OPTARG") ;;
@@ -28,7 +29,9 @@ export QEMU_MODULE_DIR=$emulator/usr/lib/x86_64-linux-gnu/qemu
 qemu=("$libraries/ld-linux-x86-64.so.2" --library-path "$libraries:$emulator/usr/lib/x86_64-linux-gnu"
   "$emulator/usr/bin/qemu-system-x86_64" -L "$emulator/usr/share/qemu" -L "$emulator/usr/share/seabios")
 
-kernel=$("$(dirname "$0")/../build/unpack-suite.sh" kernel bookworm linux-image-amd64)/root
+kernel=$("$(dirname "$0")/../build/unpack-suite.sh" kernel "$suite" linux-image-amd64)/root
+# From Debian 13 on, the modules are in /usr and compressed.
+[ -e "$kernel/lib" ] || ln -s usr/lib "$kernel/lib"
 release=$(basename "$kernel"/lib/modules/*)
 [ -e "$kernel/lib/modules/$release/modules.dep.bin" ] || flock "$kernel" depmod --basedir "$kernel" "$release"
 
@@ -48,7 +51,8 @@ cp "$(command -v busybox)" "$desk/initrd/bin"
 number=100
 for module in $(modprobe --dirname "$kernel" --set-version "$release" --show-depends --all virtio_pci 9pnet_virtio 9p overlay \
   | awk '$1 == "insmod" && !seen[$2]++ {print $2}'); do
-  cp "$module" "$desk/initrd/modules/$((number++)).ko"
+  number=$((number + 1))
+  xz --decompress --stdout --force "$module" > "$desk/initrd/modules/$number.ko"
 done
 {
   echo 'export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin HOME=/root LC_ALL=C.UTF-8'
@@ -71,6 +75,7 @@ mount -t overlay -o lowerdir=/host,upperdir=/memory/written,workdir=/memory/work
 for pair in proc:proc sysfs:sys devtmpfs:dev tmpfs:run; do mount -t \${pair%:*} none /new/\${pair#*:}; done
 mkdir -p /new/dev/shm /new/usr/lib/modules/$release
 ln -s /proc/self/fd /new/dev/fd
+ln -s fd/0 /new/dev/stdin
 mount -o bind "/host$kernel/lib/modules/$release" /new/usr/lib/modules/$release
 cp /command /new/run/command
 exec switch_root /new /bin/bash /run/command

@@ -46,7 +46,7 @@ def with_conda(name, pins):
     PROFILES[name] = replace(PROFILES[name], download=Download(pins, partial(conda_prefix, pins)))
 
 
-def in_debian_kernel(*names):
+def in_debian_kernel(*names, release="bookworm"):
     """Moves these profiles to Debian's own kernel in qemu, which has WireGuard, and IPVS together with nftables."""
     for name in names:
-        PROFILES[name] = replace(PROFILES[name], vm_modes=MODES, vm_script="qemu.sh")
+        PROFILES[name] = replace(PROFILES[name], vm_modes=MODES, vm_script="qemu.sh", vm_flags=("-r", release))

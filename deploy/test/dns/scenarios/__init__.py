@@ -6,6 +6,7 @@ from deploy.test.dns.scenarios import (  # noqa: F401
     containers,
     differential,
     forwarding,
+    other_programs,
     outages,
     resolved,
     semantics,

@@ -1,7 +1,8 @@
 """Docker and Podman containers that take their name servers from the host."""
 
+from deploy.harness.case import differs
 from deploy.harness.sandbox import TOOLS_ROOT
-from deploy.test.dns.lab import scenario
+from deploy.test.dns.lab import full_name, scenario
 from deploy.test.dns.scenarios.outages import start_and_wait
 from deploy.test.hosts.engines import Docker, Podman, RootlessPodman
 
@@ -74,3 +75,24 @@ def containers(lab, engine_type, firewall):
     # The server is the containers' second name server, and would hide that they cannot reach the first.
     lab.servers[0].stop()
     expect_all_resolve("through the agent alone")
+
+
+@scenario("podman-neighbours", "an unrelated Podman project whose db has a Service's name", engine_type=Podman)
+@scenario("docker-neighbours", "an unrelated Docker project whose db has a Service's name", engine_type=Docker)
+def neighbours(lab, engine_type):
+    engine = engine_type()
+    lab.start()
+    lab.install()
+    cluster_ip = lab.create_service("db")
+    engine.cli("network", "create", "--subnet=172.30.0.0/24", "project")
+    engine.run("db", "--network=project", "--ip=172.30.0.9")
+    inside = start_container(engine, "app", "--network=project")
+    names = {"db": "172.30.0.9", full_name("db"): cluster_ip}
+    lab.expect("each name has its own address", lab.lookup_problems([*inside, "/tools/lookup-musl"], names, 100))
+    lab.expect_check("warns of the shared name", 0, "SharedWithService")
+    if engine_type is Docker:
+        engine.cli("kill", "db")
+        said = lab.n1.run(*inside, "/bin/busybox", "wget", "-T3", "-O-", "http://db", check=False).output
+        lab.expect("the Service does not stand in for the stopped container", differs("bad address" in said, True))
+        del names["db"]
+        lab.eventually("its full name works", lambda: lab.lookup_problems([*inside, "/tools/lookup-musl"], names, 3))

@@ -2,15 +2,18 @@
 
 from deploy.test.hosts.profiles import (  # noqa: F401
     clients,
+    confinement,
     conntrack_table,
     containers,
     counters,
+    distributions,
     firewalls,
     links,
     networks,
     one_way_flows,
     overlaps,
     packets,
+    pod_compose,
     pod_engines,
     pod_hosts,
     pod_lifecycle,
