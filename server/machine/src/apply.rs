@@ -6,8 +6,8 @@ use crate::outcome::CommandResult;
 use crate::state::State;
 use crate::transaction::Transaction;
 use crate::{
-    access_commands, address_reports, dedupe, delete, hosts, members, nodes, outages, outcome, pod_network_commands,
-    put, version,
+    access_commands, address_reports, dedupe, delete, host_reports, members, nodes, outages, outcome,
+    pod_network_commands, put, version,
 };
 use fairlead_proto::internal::v1::{Entry, InitCluster, Rejection, command};
 use fairlead_proto::model::Key;
@@ -72,7 +72,7 @@ fn execute(txn: &mut Transaction<'_>, by: &str, command: Option<command::Kind>) 
         command::Kind::Put(put) => put::put(txn, by, put),
         command::Kind::Delete(delete) => delete::delete(txn, &delete),
         command::Kind::ReportPods(report) => nodes::report_pods(txn, &report),
-        command::Kind::ReportHost(report) => hosts::report_host(txn, &report),
+        command::Kind::ReportHost(report) => host_reports::report_host(txn, &report),
         command::Kind::ReportAddresses(report) => address_reports::report_addresses(txn, &report),
         command::Kind::ConfigurePodNetwork(request) => pod_network_commands::configure(txn, &request),
         command::Kind::ReleasePodRanges(request) => pod_network_commands::release(txn, &request.node),

@@ -5,24 +5,14 @@
 
 use crate::balancer::pools::has_floating_addresses;
 use crate::conflicts::set_condition;
-use crate::outcome::CommandResult;
-use crate::transaction::Transaction;
 use crate::{State, node_addresses, outcome};
-use fairlead_proto::internal::v1::{Rejection, ReportHost};
+use fairlead_proto::internal::v1::Rejection;
 use fairlead_proto::model::{Key, host};
 use fairlead_proto::v1::{Condition, HostCondition, HostConditionState, HostReport, Kind, Node, NodeAddress};
 use prost::Message as _;
 use std::net::IpAddr;
 
 const INTERNAL_IP: &str = "InternalIP";
-
-/// Stores a report, unless a newer stream of the node has replaced the one that carried it.
-pub(super) fn report_host(txn: &mut Transaction<'_>, command: &ReportHost) -> Result<CommandResult, Rejection> {
-    let node = reporting_node(txn.state, &command.node, &command.stream, "host")?;
-    let report = command.report.as_ref().map(host::normalize).unwrap_or_default();
-    let node = with_report(txn.state, node, report, &txn.now());
-    Ok(CommandResult::configured(txn.write(node.into()).is_some()))
-}
 
 /// Returns the node that sent a report about `subject`, if it is live and `stream` is its newest stream.
 pub(super) fn reporting_node<'a>(
@@ -86,7 +76,7 @@ fn is_floating(state: &State, address: IpAddr) -> bool {
     spec.is_some_and(|spec| has_floating_addresses(state, spec))
 }
 
-fn with_report(state: &State, node: &Node, mut report: HostReport, now: &str) -> Node {
+pub(super) fn with_report(state: &State, node: &Node, mut report: HostReport, now: &str) -> Node {
     let (old, name) = (host::stored_report(node), node.metadata.as_ref().map_or("", |metadata| &metadata.name));
     let is_taken = |address| node_addresses::other_owner(state, name, address).is_some() || is_floating(state, address);
     report.addresses.retain(|text| !text.parse().is_ok_and(is_taken));

@@ -33,6 +33,7 @@ pub mod expansion;
 mod families;
 pub mod fork;
 pub mod history;
+mod host_reports;
 pub mod hosts;
 mod label_index;
 pub mod large_endpoints;
