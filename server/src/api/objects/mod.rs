@@ -2,11 +2,14 @@
 
 mod forks;
 mod input_warnings;
+mod keys;
 pub(in crate::api) mod list_response;
 mod service;
 mod version_gate;
 mod write_limit;
 mod write_response;
+
+pub(in crate::api) use keys::{effective_namespace, require_key};
 
 use crate::api::admission::{self, AdmissionError, Admitted, ExternalAddressPolicy, RandomValues};
 use crate::api::audit_log::Audit;
@@ -474,23 +477,6 @@ fn is_service_write(command: &command::Kind) -> bool {
 fn is_subject_to_quota(command: &command::Kind) -> bool {
     let command::Kind::Put(put) = command else { return false };
     put.object.as_ref().is_none_or(|object| !matches!(object.object_kind(), Kind::Node | Kind::ResourceQuota))
-}
-
-/// Converts a wire key, checking that it identifies exactly one object.
-pub(in crate::api) fn require_key(key: Option<&fairlead_proto::v1::ObjectKey>) -> Result<Key, Status> {
-    let key = key.map(Key::from_wire).ok_or_else(|| status::bad_request("an object key is required"))?;
-    if key.kind == Kind::Unspecified || key.name.is_empty() {
-        return Err(status::bad_request("the object key must have a kind and a name"));
-    }
-    if key.kind.is_namespaced() && key.namespace.is_empty() {
-        return Err(status::bad_request(format!("a namespace is required for an object of kind {}", key.kind.title())));
-    }
-    Ok(key)
-}
-
-/// Returns the namespace of a list or watch. It is empty for cluster-scoped kinds, whatever was requested.
-pub(in crate::api) fn effective_namespace(kind: Kind, namespace: &str) -> &str {
-    if kind.is_namespaced() { namespace } else { "" }
 }
 
 /// Generates the random values for admission, which must itself be deterministic.
