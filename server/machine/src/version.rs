@@ -71,7 +71,8 @@ pub const POLICY_VERSION: u32 = 19;
 pub(crate) const PRIORITIES_VERSION: u32 = 20;
 
 /// The machine version from which a silent host differs from a dead one, nodes fall back to backup endpoints, a Routed
-/// address has successors, and an address with a single owner goes to a node that has an address hook.
+/// address has successors, an address with a single owner goes to a node that has an address hook, and a Service keeps its
+/// address while it waits for another.
 pub const FALLBACKS_VERSION: u32 = 21;
 
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising

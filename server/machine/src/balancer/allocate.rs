@@ -1,7 +1,7 @@
 //! Decides which addresses a Service gets from the pools, or why it has to wait.
 //!
-//! A Service keeps an address for as long as it could request it. A new address is one that its sharing group already
-//! holds, or else the first free one of the first pool by name.
+//! A Service keeps an address for as long as it could request it, or until it gets the one that it requests instead. A new
+//! address is one that its sharing group already holds, or else the first free one of the first pool by name.
 //!
 //! A new address that another machine turns out to use is skipped. Only a Service that has no address gets a skipped
 //! one, and only if no other is free. Each skip therefore uses up an address, so skipping ends.
@@ -9,7 +9,8 @@
 use super::pools;
 use crate::State;
 use crate::balancer_index::entries::{self, User};
-use fairlead_proto::model::pool::{self, reason};
+use crate::version::FALLBACKS_VERSION;
+use fairlead_proto::model::pool::reason;
 use fairlead_proto::model::{Key, annotations};
 use fairlead_proto::mutant::{self, FailoverMutant};
 use fairlead_proto::v1::{AddressPool, Service, SkippedAddress};
@@ -21,6 +22,8 @@ const MAX_SHARING_SERVICES: usize = 64;
 const MAX_SHARING_ATTEMPTS: usize = 16;
 /// Maximum number of addresses that a Service skips per family. A router with proxy ARP answers for a whole pool.
 const MAX_SKIPPED: usize = 256;
+/// Maximum number of Services that can pass their addresses round in a circle.
+const MAX_EXCHANGE: usize = 16;
 
 /// The addresses that a Service should have.
 #[derive(Default)]
@@ -39,6 +42,39 @@ pub(super) struct Shortage {
 
 /// Returns the addresses that a stored Service should have. The result is empty if no pool concerns it.
 pub(super) fn allocate(state: &State, key: &Key, service: &Service) -> Allocation {
+    let mut allocation = allocate_as_requested(state, key, service);
+    let Some(shortage) = allocation.shortage.as_mut().filter(|_| state.machine_version() >= FALLBACKS_VERSION) else {
+        return allocation;
+    };
+    // A request that cannot be met may be a typo, and must not take the working address away.
+    let any_pool = Request { pool: None, ..Request::new(state, key, service) };
+    let granted = std::mem::take(&mut allocation.addresses);
+    for ipv6 in entries::families(service) {
+        let held = entries::assignment_of(service, ipv6).and_then(|assignment| assignment.ip.parse().ok());
+        if let Some(address) = granted.iter().find(|address| address.is_ipv6() == ipv6) {
+            allocation.addresses.push(*address);
+        } else if let Some(held) = held.filter(|held| any_pool.check_address(*held, true).is_ok())
+            && !is_exchanging(state, key, held)
+        {
+            shortage.message += &format!("; the Service keeps {held} meanwhile");
+            allocation.addresses.push(held);
+        }
+    }
+    allocation
+}
+
+/// Returns whether the Service waits for others that in turn wait for the address that it has `held`. One has to let go.
+fn is_exchanging(state: &State, key: &Key, held: IpAddr) -> bool {
+    let wanted_by = |key: &Key| {
+        let requested = entries::requested_addresses(state.get(key)?.as_service()?);
+        requested.into_iter().find(|address| address.is_ipv6() == held.is_ipv6())
+    };
+    let wanted_by_holder = |address: &IpAddr| wanted_by(state.balancers().holders(*address).next()?);
+    let first = wanted_by(key).filter(|wanted| *wanted != held);
+    std::iter::successors(first, wanted_by_holder).take(MAX_EXCHANGE).any(|wanted| wanted == held)
+}
+
+fn allocate_as_requested(state: &State, key: &Key, service: &Service) -> Allocation {
     if !entries::uses_pools(service) {
         return Allocation::default();
     }
@@ -91,12 +127,13 @@ struct Request<'a> {
 
 impl<'a> Request<'a> {
     fn new(state: &'a State, key: &'a Key, service: &'a Service) -> Self {
-        let annotation = |name: &str| service.metadata.as_ref().and_then(|metadata| metadata.annotations.get(name));
-        let addresses = match annotation(annotations::LOAD_BALANCER_IPS) {
-            Some(value) => pool::parse_load_balancer_ips(value).unwrap_or_default(),
-            None => service.spec.iter().filter_map(|spec| spec.load_balancer_ip.parse().ok()).collect(),
-        };
-        Self { state, key, service, addresses, pool: annotation(annotations::ADDRESS_POOL).map(String::as_str) }
+        Self {
+            state,
+            key,
+            service,
+            addresses: entries::requested_addresses(service),
+            pool: entries::requested_pool(service),
+        }
     }
 
     fn is_served_by(&self, pool: &AddressPool) -> bool {

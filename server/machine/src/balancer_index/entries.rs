@@ -170,11 +170,31 @@ fn service_entries(key: &Key, service: &Service) -> BTreeSet<Entry> {
         }
         entries.extend(group.clone().map(|group| Entry::Shared(group, address)));
     }
-    for ipv6 in families(service).filter(|ipv6| assignment_of(service, *ipv6).is_none_or(is_blocked)) {
+    let is_temporary = |held: &AddressAssignment| is_blocked(held) || requests_another(service, held);
+    for ipv6 in families(service).filter(|ipv6| assignment_of(service, *ipv6).is_none_or(is_temporary)) {
         entries.insert(Entry::Waiting(Queue { class: class_of(service).to_owned(), ipv6 }, place_of(key, service)));
         entries.extend(group.clone().map(|group| Entry::WaitingToShare(group, key.clone())));
     }
     entries
+}
+
+/// Returns the addresses that a Service requests.
+pub(crate) fn requested_addresses(service: &Service) -> Vec<IpAddr> {
+    match service.metadata.as_ref().and_then(|metadata| metadata.annotations.get(annotations::LOAD_BALANCER_IPS)) {
+        Some(value) => pool::parse_load_balancer_ips(value).unwrap_or_default(),
+        None => service.spec.iter().filter_map(|spec| spec.load_balancer_ip.parse().ok()).collect(),
+    }
+}
+
+pub(crate) fn requested_pool(service: &Service) -> Option<&str> {
+    service.metadata.as_ref()?.annotations.get(annotations::ADDRESS_POOL).map(String::as_str)
+}
+
+/// Returns whether a Service requests another address or pool than the one that it holds.
+fn requests_another(service: &Service, held: &AddressAssignment) -> bool {
+    let Ok(address) = held.ip.parse::<IpAddr>() else { return false };
+    let is_another = |requested: &IpAddr| requested.is_ipv6() == address.is_ipv6() && *requested != address;
+    requested_addresses(service).iter().any(is_another) || requested_pool(service).is_some_and(|pool| pool != held.pool)
 }
 
 fn add_node_entries(entries: &mut BTreeSet<Entry>, address: IpAddr, assignment: &AddressAssignment, is_local: bool) {

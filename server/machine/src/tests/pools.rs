@@ -107,6 +107,26 @@ fn requested_address_is_assigned_or_explained() {
 }
 
 #[test]
+fn service_keeps_its_address_until_it_gets_the_requested_one() {
+    let mut world = world_with_pool("192.0.2.200-192.0.2.210");
+    let requesting = |name: &str, ip: &str| load_balancer(name, &[], |spec| spec.load_balancer_ip = ip.into());
+    world.create(plain("a"));
+    world.create(plain("b"));
+    let in_missing_pool = load_balancer("a", &[(ADDRESS_POOL, "wan")], |_| {});
+    for mistaken in [requesting("a", "192.0.20.205"), in_missing_pool, requesting("a", "192.0.2.201")] {
+        world.update(mistaken);
+        assert_eq!(ingress(&world, "a"), "192.0.2.200");
+        assert!(assigned(&world, "a").ends_with("the Service keeps 192.0.2.200 meanwhile"));
+    }
+    world.update(requesting("b", "192.0.2.205"));
+    assert_eq!(["a", "b"].map(|name| ingress(&world, name)), ["192.0.2.201", "192.0.2.205"]);
+
+    world.update(requesting("a", "192.0.2.205"));
+    world.update(requesting("b", "192.0.2.201"));
+    assert_eq!(["a", "b"].map(|name| ingress(&world, name)), ["192.0.2.205", "192.0.2.201"], "an exchange");
+}
+
+#[test]
 fn address_is_shared_only_within_a_group_and_on_distinct_ports() {
     let mut world = world_with_pool("192.0.2.200");
     for service in [sharing("a", "k", 80), sharing("b", "k", 81), sharing("c", "k", 80), sharing("d", "l", 82)] {
