@@ -41,7 +41,7 @@ pub struct Usage {
     /// The endpoints of the larger Services, kept so that a change visits only those that changed.
     large: BTreeMap<NamespacedName, Targets>,
     /// The ranges of the cluster's pods.
-    internal_cidrs: Vec<IpNet>,
+    pub(super) internal_cidrs: Vec<IpNet>,
 }
 
 /// A Service's endpoints, counted by target.

@@ -51,8 +51,12 @@ pub(crate) const ACCEPT_CHAINS: ChainGroup = ChainGroup {
 
 pub(crate) const CONFINED_CHAIN: &str = "FAIRLEAD-CONFINED";
 /// Closes the ways around the host's forwarding rules to the containers that those rules confine.
-pub(crate) const CONFINED_CHAINS: ChainGroup =
-    ChainGroup { table: "mangle", names: &[CONFINED_CHAIN], built_in: &["INPUT", "OUTPUT"], families: &Family::ALL };
+pub(crate) const CONFINED_CHAINS: ChainGroup = ChainGroup {
+    table: "mangle",
+    names: &[CONFINED_CHAIN],
+    built_in: &["INPUT", "FORWARD", "OUTPUT"],
+    families: &Family::ALL,
+};
 
 pub(crate) const DOCKER_RAW_CHAIN: &str = "FAIRLEAD-PODS";
 /// Accepts packets for the pods ahead of the rules with which Docker 28 protects an older network.

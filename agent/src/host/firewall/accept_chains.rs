@@ -75,7 +75,8 @@ impl AcceptChains {
         if !has_bridge && self.raw_keepers.is_empty() {
             return Ok(());
         }
-        let subnets = if has_pods && self.options.manage_firewall { bridge_subnets()? } else { Vec::new() };
+        let subnets = if has_pods && self.options.manage_firewall { subnets()? } else { Vec::new() };
+        let subnets: Vec<IpNet> = subnets.into_iter().filter(|(name, _)| name == BRIDGE).map(|(_, net)| net).collect();
         for table in keeper::iptables_tables(DOCKER_RAW_CHAINS.table)? {
             let program = table.program();
             let new = || ChainKeeper::new(&self.options.inventory, &DOCKER_RAW_CHAINS, &program);
@@ -98,9 +99,14 @@ impl AcceptChains {
 
         let has_ipv6_pods = table.family == Family::V6 && nix::net::if_::if_nametoindex(BRIDGE).is_ok();
         let last_rules = if has_ipv6_pods { accept::ipv6_bridge_rules(&listing) } else { Vec::new() };
-        let bridges = Bridges::new(self.bridges.clone(), &docker_rules(&program, &listing));
+        let mut bridges = Bridges::new(self.bridges.clone(), &docker_rules(&program, &listing));
+        if !bridges.all.is_empty() {
+            let ufw = if table.family == Family::V4 { "ufw-user-input" } else { "ufw6-user-input" };
+            let of_ufw = Listing(if listing.0.contains("-j ufw") { list_chain(&program, ufw) } else { String::new() });
+            bridges.read_input_rules(&[listing.rules("INPUT"), of_ufw.rules(ufw)].concat(), &subnets()?);
+        }
         self.bridges.clone_from(&bridges.all);
-        let exemptions = containers::exemptions(&listing, &bridges, table.family);
+        let exemptions = containers::exemptions(&bridges, table.family);
         let more_rules = Vec::from_iter(has_pods.then(accept::untracked_tunnel_rule));
         let mut chain = accept::chain(&listing, opened, &self.options.chain_prefix, exemptions, more_rules);
         let installed_rules = listing.rules(ACCEPT_CHAIN);
@@ -146,20 +152,26 @@ fn docker_rules(program: &str, listing: &Listing) -> String {
     // Each chain is reached from FORWARD or from an earlier one.
     for chain in containers::DOCKER_CHAINS {
         if listing.0.contains(chain) || rules.contains(chain) {
-            rules += &run(None, program, &["-w", "5", "-S", chain], "").unwrap_or_default();
+            rules += &list_chain(program, chain);
         }
     }
     rules
 }
 
-/// Returns the subnets of Docker's bridge for the pod network.
-fn bridge_subnets() -> Result<Vec<IpNet>, KernelError> {
+/// A chain that its program has just removed has no rules.
+fn list_chain(program: &str, chain: &str) -> String {
+    run(None, program, &["-w", "5", "-S", chain], "").unwrap_or_default()
+}
+
+/// Returns the host's subnets, each with the name of its interface.
+fn subnets() -> Result<Vec<(String, IpNet)>, KernelError> {
     let read = || {
         let mut socket = RouteSocket::open()?;
-        let Some(bridge) = socket.link(BRIDGE)? else { return Ok(Vec::new()) };
-        let mut addresses = socket.addresses()?;
-        addresses.retain(|address| address.interface == bridge.index && address.is_usable_by_other_hosts());
-        Ok(addresses.iter().map(|address| address.net.trunc()).collect())
+        let (links, addresses) = (socket.links()?, socket.addresses()?);
+        let usable = addresses.iter().filter(|address| address.is_usable_by_other_hosts());
+        Ok(usable
+            .filter_map(|address| Some((links.get(&address.interface)?.name.clone(), address.net.trunc())))
+            .collect())
     };
-    read().map_err(|source| netlink_error("reading the pods' bridge", source))
+    read().map_err(|source| netlink_error("reading the bridges' subnets", source))
 }

@@ -1,7 +1,8 @@
 //! Finds the containers that the administrator has confined, by evaluating the host's forwarding rules. Pure.
 //!
-//! Those rules stop most Service traffic by themselves, and are then only reported. Two kinds of packets are never
-//! forwarded: queries to node-local DNS, and the requests that IPVS handles. [`chains`] applies the verdicts to them.
+//! Those rules stop most Service traffic by themselves, and are then only reported. [`chains`] applies the verdicts to
+//! three kinds of packets that get around them: queries to node-local DNS, the requests that IPVS handles, and those that
+//! leave through the pod network's tunnel instead of the interface that a rule names.
 
 use super::accept::is_admitted;
 use super::probes::Context;
@@ -13,6 +14,7 @@ use crate::kernel::keeper::{Chain, Jump, Position};
 use crate::plan::Family;
 use crate::plan::host::DNS_ADDRESS;
 use crate::plan::service::Protocol;
+use fairlead_proto::model::pod_network::VXLAN_DEVICE;
 use fairlead_proto::v1::{HostCondition, HostConditionState};
 use fairlead_proto::view::NamespacedName;
 use ipnet::IpNet;
@@ -27,6 +29,8 @@ const MAX_SOURCES: usize = 32;
 const UNUSED_PORT: u16 = 9;
 /// No rule names this interface.
 const OTHER_INTERFACE: &str = "/";
+/// Matches both of the pod network's tunnels.
+const TO_TUNNEL: &str = "-o fairlead-+";
 
 /// The host's container engines, and what their containers would connect to.
 pub(super) struct Inputs {
@@ -36,6 +40,7 @@ pub(super) struct Inputs {
     /// The name servers that the containers would ask without Fairlead.
     pub resolvers: Vec<SocketAddr>,
     pub targets: BTreeMap<Target, Vec<NamespacedName>>,
+    pub pod_ranges: Vec<IpNet>,
 }
 
 /// Returns a sample of the endpoints that containers reach by forwarding, with their Services.
@@ -57,9 +62,33 @@ pub(super) struct Verdicts {
     /// Whether the targets that were not evaluated count as forbidden.
     forbids_others: bool,
     forbids_dns: bool,
+    /// Whether only the tunnel would let them reach other nodes' pods.
+    forbids_tunnel: bool,
+}
+
+fn verdict(is_forbidden: bool) -> &'static str {
+    if is_forbidden { "DROP" } else { "RETURN" }
 }
 
 impl Verdicts {
+    /// Returns the rules for new connections. The other endpoints of a Service have the same port as the one that was evaluated.
+    fn request_rules(&self) -> Vec<String> {
+        let is_exception = |rule: &Option<String>| rule.is_some() != self.forbids_others;
+        let port = |(protocol, address): &Target| format!("-p {} --dport {}", protocol.name(), address.port());
+        let excepted: BTreeSet<String> =
+            self.targets.iter().filter(|(_, rule)| is_exception(rule)).map(|(target, _)| port(target)).collect();
+        let (sources, default) = (self.sources, verdict(self.forbids_others));
+        let mut rules = Vec::new();
+        for (target, _) in
+            self.targets.iter().filter(|(target, rule)| !is_exception(rule) && excepted.contains(&port(target)))
+        {
+            rules.push(format!("-s {sources} -d {} {} -j {default}", target.1.ip(), port(target)));
+        }
+        rules.extend(excepted.iter().map(|port| format!("-s {sources} {port} -j {}", verdict(!self.forbids_others))));
+        rules.push(format!("-s {sources} -j {default}"));
+        rules
+    }
+
     fn is_confined(&self) -> bool {
         self.forbids_others || self.forbids_dns || self.targets.values().any(Option::is_some)
     }
@@ -118,12 +147,20 @@ fn judge(bridge: &str, sources: IpNet, inputs: &Inputs, context: &Context, rules
         && resolvers.peek().is_some()
         && resolvers.all(is_forbidden_resolver);
     let forbids_others = peer.is_some_and(|target| forbidding_rule(target, true).is_some());
-    Verdicts { bridge: bridge.to_owned(), sources, targets, forbids_others, forbids_dns }
+    let escapes_to = |range: &IpNet| {
+        let pod = (Protocol::Tcp, SocketAddr::new(range.broadcast(), UNUSED_PORT));
+        let (in_interface, out_interface) = (Some(bridge.to_owned()), Some(VXLAN_DEVICE.to_owned()));
+        let tunnelled =
+            Packet { source: Some(sources.broadcast()), in_interface, out_interface, ..context.packet(pod) };
+        forbidding_rule(pod, true).is_some() && rules.blocker(Hook::Forward, &tunnelled).is_none()
+    };
+    let mut ranges = inputs.pod_ranges.iter().filter(|range| is_same_family(range.addr()) && !range.contains(&sources));
+    let forbids_tunnel = forbids_others && ranges.any(escapes_to);
+    Verdicts { bridge: bridge.to_owned(), sources, targets, forbids_others, forbids_dns, forbids_tunnel }
 }
 
 /// Returns the chain of each family that needs one.
 pub(super) fn chains(all: &[Verdicts], is_ipvs: bool) -> BTreeMap<Family, Chain> {
-    let verdict = |is_forbidden: bool| if is_forbidden { "DROP" } else { "RETURN" };
     let mut chains = BTreeMap::new();
     for family in Family::ALL {
         let of_family = || all.iter().filter(move |it| Family::from_ip(it.sources.addr()) == family);
@@ -137,16 +174,22 @@ pub(super) fn chains(all: &[Verdicts], is_ipvs: bool) -> BTreeMap<Family, Chain>
                 of_family().map(|it| format!("-s {} -d {DNS_ADDRESS}/32 -j {}", it.sources, verdict(it.forbids_dns))),
             );
         }
-        if is_ipvs && of_family().next().is_some() {
+        let has_requests = is_ipvs && of_family().next().is_some();
+        let has_tunnel = of_family().any(|it| it.forbids_tunnel);
+        if has_requests {
             jumps.push(jump("OUTPUT", format!("{} -m conntrack --ctstate NEW", is_admitted())));
+        }
+        if has_tunnel {
+            jumps.push(jump("FORWARD", format!("{TO_TUNNEL} -m conntrack --ctstate NEW")));
+        }
+        if has_requests || has_tunnel {
             rules.push("-m addrtype --dst-type LOCAL -j RETURN".to_owned());
-            for Verdicts { sources, targets, forbids_others, .. } in of_family() {
-                for ((protocol, address), rule) in targets.iter().filter(|(_, rule)| rule.is_some() != *forbids_others)
-                {
-                    let destination = format!("-d {} -p {} --dport {}", address.ip(), protocol.name(), address.port());
-                    rules.push(format!("-s {sources} {destination} -j {}", verdict(rule.is_some())));
+            for verdicts in of_family() {
+                if is_ipvs || verdicts.forbids_tunnel {
+                    rules.extend(verdicts.request_rules());
+                } else {
+                    rules.push(format!("-s {} -j RETURN", verdicts.sources));
                 }
-                rules.push(format!("-s {sources} -j {}", verdict(*forbids_others)));
             }
         }
         if !jumps.is_empty() {

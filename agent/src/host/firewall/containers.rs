@@ -10,6 +10,7 @@ use crate::kernel::catalog::{ACCEPT_LAST_CHAIN, ACCEPT_LOCAL_CHAIN};
 use crate::kernel::keeper::{Chain, Jump, Listing, Position, target_of};
 use crate::plan::Family;
 use crate::plan::host::DNS_ADDRESS;
+use ipnet::IpNet;
 use std::collections::BTreeSet;
 
 /// The chains in which Docker names each of its bridges, before and from version 28 on.
@@ -24,14 +25,16 @@ pub(super) struct Bridges {
     pub all: BTreeSet<String>,
     /// Those of Docker's internal networks.
     internal: BTreeSet<String>,
+    /// Those of which some containers are kept from the host itself.
+    kept_from_host: BTreeSet<String>,
 }
 
 impl Bridges {
     /// Adds the bridges in a listing of [`DOCKER_CHAINS`], which may have any name, to those that are `known` by theirs.
     pub fn new(known: impl IntoIterator<Item = String>, docker_rules: &str) -> Self {
-        let mut bridges = Self { all: known.into_iter().collect(), internal: BTreeSet::new() };
+        let mut bridges = Self { all: known.into_iter().collect(), ..Self::default() };
         for rule in docker_rules.lines() {
-            let Some(name) = in_interface(rule) else { continue };
+            let Some(name) = value_of("-i", rule) else { continue };
             bridges.all.insert(name.to_owned());
             if target_of(rule) == "DROP" && rule.contains("! -d ") {
                 bridges.internal.insert(name.to_owned());
@@ -41,11 +44,27 @@ impl Bridges {
         bridges.internal.retain(|name| is_rule_safe_name(name));
         bridges
     }
+
+    /// Takes the rules for the host's own traffic, and the subnets of its interfaces.
+    pub fn read_input_rules(&mut self, rules: &[&str], subnets: &[(String, IpNet)]) {
+        let names = |rule: &str, bridge: &str| {
+            let is_bridge = |pattern: &str| {
+                pattern.strip_suffix('+').map_or(pattern == bridge, |prefix| bridge.starts_with(prefix))
+            };
+            let is_on_bridge =
+                |net: IpNet| subnets.iter().any(|(name, subnet)| name == bridge && subnet.contains(&net));
+            value_of("-i", rule).is_some_and(is_bridge)
+                || value_of("-s", rule).and_then(|it| it.parse().ok()).is_some_and(is_on_bridge)
+        };
+        let is_kept = |bridge: &&String| rules.iter().any(|rule| is_denial(rule) && names(rule, bridge));
+        self.kept_from_host = self.all.iter().filter(is_kept).cloned().collect();
+    }
 }
 
-fn in_interface(rule: &str) -> Option<&str> {
-    let mut words = rule.split(' ').skip_while(|word| *word != "-i");
-    words.nth(1).filter(|_| !rule.contains("! -i "))
+/// Returns the value of an option that is not negated.
+fn value_of<'a>(option: &str, rule: &'a str) -> Option<&'a str> {
+    let mut words = rule.split(' ').skip_while(|word| *word != option);
+    words.nth(1).filter(|_| !rule.contains(&format!("! {option} ")))
 }
 
 fn is_denial(rule: &str) -> bool {
@@ -58,17 +77,12 @@ fn is_default(rule: &str) -> bool {
     is_catch_all || ["ufw-after-", "ufw6-after-"].iter().any(|prefix| target_of(rule).starts_with(prefix))
 }
 
-/// Returns whether a rule of INPUT keeps the containers of a bridge from the host itself.
-fn is_kept_from_host(listing: &Listing, bridge: &str) -> bool {
-    let is_bridge =
-        |pattern: &str| pattern.strip_suffix('+').map_or(pattern == bridge, |prefix| bridge.starts_with(prefix));
-    listing.rules("INPUT").iter().any(|rule| is_denial(rule) && in_interface(rule).is_some_and(is_bridge))
-}
-
 /// Returns the rules with which the first accept chain leaves the containers' new connections to the host's rules.
-pub(super) fn exemptions(listing: &Listing, bridges: &Bridges, family: Family) -> Vec<String> {
+pub(super) fn exemptions(bridges: &Bridges, family: Family) -> Vec<String> {
     let exempt = |bridge: &String| match family {
-        _ if !is_kept_from_host(listing, bridge) => format!("-i {bridge} -m addrtype ! --dst-type LOCAL -j RETURN"),
+        _ if !bridges.kept_from_host.contains(bridge) => {
+            format!("-i {bridge} -m addrtype ! --dst-type LOCAL -j RETURN")
+        }
         // That rule did not keep them from the name servers that node-local DNS has replaced.
         Family::V4 => format!("! -d {DNS_ADDRESS}/32 -i {bridge} -j RETURN"),
         Family::V6 => format!("-i {bridge} -j RETURN"),
@@ -84,7 +98,7 @@ pub(super) fn later_chains(listing: &Listing, bridges: &Bridges, first: &Chain, 
         position: Position::Before(next.map(str::to_owned)),
     };
     let is_exempted =
-        |from: &&str| bridges.all.iter().any(|bridge| *from == "FORWARD" || is_kept_from_host(listing, bridge));
+        |from: &&str| bridges.all.iter().any(|bridge| *from == "FORWARD" || bridges.kept_from_host.contains(bridge));
     let built_in: Vec<_> = first.jumps.iter().map(|jump| jump.from).filter(is_exempted).collect();
     if built_in.is_empty() {
         return Vec::new();

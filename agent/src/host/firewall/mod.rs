@@ -244,11 +244,13 @@ impl Firewall {
 
         let mut samples;
         let targets;
+        let pod_ranges;
         let is_partial;
         {
             let (usage, _) = &*input.borrow();
             samples = probes::probes(usage, &context, &discovered.iter().copied().collect());
             targets = confinement::targets(usage);
+            pod_ranges = usage.internal_cidrs.clone();
             is_partial = usage.samples_are_partial;
         }
         self.discovered.send_if_modified(|current| {
@@ -266,6 +268,7 @@ impl Firewall {
                 resolvers: if bridges.is_empty() { Vec::new() } else { original_resolvers() },
                 bridges,
                 targets,
+                pod_ranges,
             };
             let confined = confinement::evaluate(&inputs, &context, &rules.all);
             let wanted = confinement::chains(if may_change { &confined } else { &[] }, context.is_ipvs);

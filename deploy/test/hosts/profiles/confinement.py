@@ -61,6 +61,13 @@ def confined(case, engine_type):
     case.expect_working("with an exception for the endpoint", others + ways_out(case, job, SECOND_NETWORK))
     case.expect_node_dns("with that exception", job)
 
+    # IPVS accepts its requests in INPUT before the host's rules.
+    if case.mode != "ipvs":
+        case.n1.shell(f"iptables -A INPUT -s {job_address} -j DROP")
+        case.eventually("the agent has seen it", lambda: missing("ACCEPT-LAST", case.n1.shell("iptables -S INPUT")))
+        paths = case.to_cluster_ip(free, case.local) + denied(case.to_cluster_ip(job, case.local))
+        case.expect_traffic("a rule in INPUT", only(4, paths))
+
 
 @profile("pods-podman-confined", "a confined pod under Podman", NO_NFTABLES, engine_type=Podman)
 @profile("pods-docker-confined", "a confined pod under Docker", NO_NFTABLES, engine_type=Docker)
@@ -78,6 +85,15 @@ def confined_pod(case, engine_type):
     case.expect_traffic("under the rule", only(4, paths))
     case.n1.shell(f"iptables -D {rule}")
     pods.expect_working("without it")
+
+    pods.set_transport("vxlan", "fairlead-vxlan")
+    guest = pods.engine.run("guest")
+    case.expect_traffic("from the default network", only(4, pods.direct(guest, "far")))
+    bridge = f"{pods.engine.command[0]}0"
+    case.n1.shell(f"iptables -I {ADMIN_CHAINS[engine_type]} -i {bridge} -o eth0 -j DROP")
+    case.eventually("why names its bridge", lambda: missing(bridge, case.report("why", "far")))
+    case.expect_traffic("the tunnel is no way around the uplink", denied(only(4, pods.direct(guest, "far"))))
+    pods.engine.cli("kill", "guest")
     pods.finish()
 
 
