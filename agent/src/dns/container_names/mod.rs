@@ -62,13 +62,14 @@ pub(super) fn dns_settings(state_dir: PathBuf) -> ShortNamesFn {
 
 fn read_settings(state_dir: &Path, has_pod_network: bool) -> ShortNames {
     let network = EngineNetwork::read(state_dir).unwrap_or_default();
+    let namespace = HostSearch::parse(&read_text(RESOLV_CONF)).namespace;
     // podman leaves `ndots` alone.
     let settings = if has_pod_network && !network.is_podman {
-        ShortNames::new(HostSearch::parse(&read_text(RESOLV_CONF)).namespace, network.search_domains)
+        ShortNames::new(namespace.clone(), network.search_domains)
     } else {
         ShortNames::default()
     };
-    settings.with_neighbors(read_neighbors(state_dir))
+    settings.with_neighbors(namespace, read_neighbors(state_dir))
 }
 
 /// Keeps the warning about names that clash, and the file of the names that the DNS server protects. Never returns.

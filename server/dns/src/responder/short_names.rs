@@ -30,6 +30,8 @@ pub struct ShortNames {
     namespace: Option<String>,
     /// For each name, the clients that mean a container by it.
     neighbors: BTreeMap<String, BTreeSet<IpAddr>>,
+    /// The namespace in those clients' first search domain.
+    searched_namespace: String,
     other_search_domains: Vec<Name>,
 }
 
@@ -40,14 +42,14 @@ impl ShortNames {
     /// A bare name stands for a Service in `namespace`, unless it also exists in one of `other_search_domains`.
     pub fn new(namespace: String, other_search_domains: impl IntoIterator<Item = String>) -> Self {
         let domains = other_search_domains.into_iter().filter_map(|domain| Name::from_ascii(domain).ok());
-        Self { namespace: Some(namespace), other_search_domains: domains.collect(), neighbors: BTreeMap::new() }
+        Self { namespace: Some(namespace), other_search_domains: domains.collect(), ..Self::default() }
     }
 
     /// Adds the names of containers, each with the clients on that container's networks. The engine passes such a name on
-    /// only while the container is stopped, and it must not lead those clients to a Service then.
+    /// only while the container is stopped, and it must not lead those clients to the Service in `searched_namespace` then.
     #[must_use]
-    pub fn with_neighbors(self, neighbors: BTreeMap<String, BTreeSet<IpAddr>>) -> Self {
-        Self { neighbors, ..self }
+    pub fn with_neighbors(self, searched_namespace: String, neighbors: BTreeMap<String, BTreeSet<IpAddr>>) -> Self {
+        Self { neighbors, searched_namespace, ..self }
     }
 }
 
@@ -55,22 +57,22 @@ impl ShortNames {
 ///
 /// Their next query adds a search domain. Only the query before it tells it from one for a Service's full name.
 #[derive(Default)]
-pub(super) struct NeighborSearches(Mutex<HashMap<(IpAddr, String), Instant>>);
+pub(super) struct NeighborSearches(Mutex<HashMap<(IpAddr, [String; 2]), Instant>>);
 
 impl NeighborSearches {
-    pub fn record(&self, question: &Question) {
-        self.0.locked().insert((question.client, first_label(question)), Instant::now());
+    fn record(&self, question: &Question, namespace: String) {
+        self.0.locked().insert((question.client, [label(question, 0), namespace]), Instant::now());
     }
 
     pub fn is_continued_by(&self, question: &Question) -> bool {
         let mut searches = self.0.locked();
         searches.retain(|_, denied_at| denied_at.elapsed() < SEARCH_TIME);
-        !searches.is_empty() && searches.contains_key(&(question.client, first_label(question)))
+        !searches.is_empty() && searches.contains_key(&(question.client, [label(question, 0), label(question, 1)]))
     }
 }
 
-fn first_label(question: &Question) -> String {
-    String::from_utf8_lossy(question.query.name.iter().next().unwrap_or_default()).to_ascii_lowercase()
+fn label(question: &Question, index: usize) -> String {
+    String::from_utf8_lossy(question.query.name.iter().nth(index).unwrap_or_default()).to_ascii_lowercase()
 }
 
 /// The names that an upstream has claimed. They do not pass to a Service just because it has stopped answering.
@@ -94,7 +96,7 @@ impl Responder {
     /// Returns the reply to a query for a bare name.
     pub(super) async fn answer_bare_name(&self, question: &Question, options: ReplyOptions) -> Vec<u8> {
         let settings = self.short_names.get().and_then(|read| read()).unwrap_or_default();
-        let clients = settings.neighbors.get(&first_label(question));
+        let clients = settings.neighbors.get(&label(question, 0));
         let is_neighbor = clients.is_some_and(|clients| clients.contains(&question.client));
         if !is_neighbor && let Some(reply) = self.answer_with_service(&settings, question, options).await {
             return reply;
@@ -105,7 +107,7 @@ impl Responder {
             self.error(question, ResponseCode::Refused, options)
         };
         if is_neighbor {
-            self.neighbor_searches.record(question);
+            self.neighbor_searches.record(question, settings.searched_namespace);
         }
         reply
     }
