@@ -8,7 +8,7 @@ use super::{LOCK, inspect_host, install, lock, members, read_files, run_steps, s
 use crate::options::GlobalOptions;
 use crate::system::lock::Lock;
 use crate::system::notify::notify_ready;
-use fairlead_server_dns::host_resolvers::{BACKUP, ForwardingVpn, RESOLV_CONF, leased_servers};
+use fairlead_server_dns::host_resolvers::{BACKUP, ForwardingVpn, MARKER, RESOLV_CONF, leased_servers};
 use std::path::Path;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -96,7 +96,14 @@ async fn refresh() -> anyhow::Result<Option<Vec<u8>>> {
 fn return_file_to_vpn() -> anyhow::Result<()> {
     let (root, files) = (Path::new("/"), read_files());
     let is_taken = ForwardingVpn::find(root).is_none() && files.is_resolv_conf_installed();
-    if is_taken && files.backup.is_some_and(|backup| ForwardingVpn::author_of(&backup, root).is_some()) {
+    // Any other would not know Service names until it is restarted.
+    let will_ask_fairlead = |vpn: ForwardingVpn| {
+        let saved = std::fs::read_to_string(root.join(vpn.saved_file)).unwrap_or_default();
+        saved.contains(MARKER) || !vpn.reload_commands.is_empty()
+    };
+    if is_taken
+        && files.backup.and_then(|backup| ForwardingVpn::author_of(&backup, root)).is_some_and(will_ask_fairlead)
+    {
         std::fs::copy(root.join(BACKUP), root.join(RESOLV_CONF))?;
     }
     Ok(())
