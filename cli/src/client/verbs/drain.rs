@@ -4,7 +4,7 @@
 //!
 //! Invariant: it never reports success while a node may still send new connections to a drained pod. If a node lags or
 //! has stopped sending heartbeats, a Service has no other endpoint, or an address has no other node, it names the cause
-//! and exits with 1.
+//! and exits with 1. A drain that would leave a Service without any endpoint is refused before anything is changed.
 
 use crate::client::failure::Failure;
 use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
@@ -43,6 +43,9 @@ pub struct DrainArgs {
     /// Return drained nodes to service; deleted pods are not restored
     #[arg(long)]
     undo: bool,
+    /// Drain even the last endpoints of a Service
+    #[arg(long, conflicts_with = "undo")]
+    force: bool,
 }
 
 /// Namespace and name of a pod.
@@ -76,7 +79,13 @@ pub async fn run(global: &GlobalOptions, args: &DrainArgs) -> Result<(), Failure
         ));
     }
     let drain = Drain { session: &global.session()?, grace: args.grace };
-    if args.undo { drain.undo(&nodes, args.timeout).await } else { drain.run(&pods, &nodes, args.timeout).await }
+    if args.undo {
+        return drain.undo(&nodes, args.timeout).await;
+    }
+    if !args.force {
+        drain.check(&pods, &nodes).await?;
+    }
+    drain.run(&pods, &nodes, args.timeout).await
 }
 
 struct Drain<'a> {
@@ -85,6 +94,33 @@ struct Drain<'a> {
 }
 
 impl Drain<'_> {
+    /// Fails if a target does not exist, or if a Service would have no endpoint left.
+    async fn check(&self, pods: &[&str], nodes: &[&str]) -> Result<(), Failure> {
+        let mut leaving = BTreeSet::new();
+        for &name in pods {
+            self.session.get_object(&Key::new(Kind::Pod, self.session.namespace.as_str(), name)).await?;
+            leaving.insert((self.session.namespace.clone(), name.to_owned()));
+        }
+        for &name in nodes {
+            self.session.get_object(&Key::new(Kind::Node, "", name)).await?;
+            leaving.extend(self.pods_on_node(name).await?);
+        }
+        let mut failures = Vec::new();
+        for namespace in leaving.iter().map(|(namespace, _)| namespace).collect::<BTreeSet<_>>() {
+            let filter = Filter { namespace: namespace.clone(), chunk_size: DEFAULT_CHUNK_SIZE, ..Filter::default() };
+            for record in self.session.list_stored(&ENDPOINTS, &filter).await? {
+                if record.as_endpoints().is_some_and(|record| loses_last_endpoint(record, &leaving)) {
+                    failures.push(Failure::local(format!(
+                        "service {} has no other ready endpoint, so nothing was changed; start another replica, or pass \
+                         --force",
+                        record.key().path()
+                    )));
+                }
+            }
+        }
+        Failure::combine(failures)
+    }
+
     async fn run(&self, pods: &[&str], nodes: &[&str], timeout: Duration) -> Result<(), Failure> {
         let mut revision = 0;
         let mut failures = Vec::new();
@@ -276,6 +312,13 @@ fn set_drain_mark(object: &mut Object, drained: bool) {
 fn drained_endpoints<'a>(record: &'a Endpoints, drained: &BTreeSet<PodName>) -> impl Iterator<Item = &'a Endpoint> {
     let namespace = record.metadata.as_ref().map_or("", |metadata| metadata.namespace.as_str());
     record.endpoints.iter().filter(move |endpoint| drained.contains(&(namespace.to_owned(), endpoint.pod_name.clone())))
+}
+
+/// A backup endpoint counts, because it takes over.
+fn loses_last_endpoint(record: &Endpoints, leaving: &BTreeSet<PodName>) -> bool {
+    let can_serve = |endpoint: &&Endpoint| (endpoint.ready || endpoint.standby) && !endpoint.terminating;
+    let lost = drained_endpoints(record, leaving).filter(can_serve).count();
+    lost > 0 && lost == record.endpoints.iter().filter(can_serve).count()
 }
 
 /// Returns the addresses of a Service with the `Local` policy that have left the node of a drained pod.

@@ -10,7 +10,7 @@
 
 - name: Drain the node
   ansible.builtin.command:
-    argv: "{{ fairlead_cli + ['drain', 'node', fairlead_without, '--grace', fairlead_drain_grace] }}"
+    argv: "{{ fairlead_cli + ['drain', 'node', fairlead_without, '--force', '--grace', fairlead_drain_grace] }}"
   run_once: true
   register: fairlead_drained
   changed_when: true
