@@ -146,7 +146,7 @@ async fn serve_connection(
     }
     let Some((transition, name, timeout)) = parse_request(&line) else { return };
     let unit = &RequestedUnit { name, aliases };
-    respond(&mut stream, &context.within(timeout, context.hold_unit(transition, unit, timeout)).await).await;
+    respond(&mut stream, &context.within(timeout, context.hold_unit(transition, unit, timeout)).await, "").await;
 }
 
 async fn read_line(stream: &mut UnixStream) -> io::Result<String> {
@@ -156,9 +156,9 @@ async fn read_line(stream: &mut UnixStream) -> io::Result<String> {
 }
 
 /// Sends the number of pods, or the error.
-async fn respond(stream: &mut UnixStream, result: &Result<usize, String>) {
+async fn respond(stream: &mut UnixStream, result: &Result<usize, String>, remark: &str) {
     let text = match result {
-        Ok(pods) => format!("{SUCCESS_PREFIX}: {pods} pods\n"),
+        Ok(pods) => format!("{SUCCESS_PREFIX}: {pods} pods{remark}\n"),
         Err(error) => format!("{error}\n"),
     };
     // This fails only if the client has stopped waiting.

@@ -36,7 +36,7 @@ fn parse_section(texts: &[String], section: &str) -> Option<Pairs> {
         for line in logical_lines(text) {
             let line = line.trim();
             if let Some(name) = line.strip_prefix('[').and_then(|rest| rest.strip_suffix(']')) {
-                in_section = name == section;
+                in_section = name == section || (section == SECTION && is_spelling_of_section(name));
                 has_section |= in_section;
             } else if in_section && let Some((key, value)) = line.split_once('=') {
                 let (key, value) = (key.trim(), value.trim());
@@ -49,6 +49,12 @@ fn parse_section(texts: &[String], section: &str) -> Option<Pairs> {
         }
     }
     has_section.then_some(pairs)
+}
+
+/// systemd does not complain about a section that starts with `X-`, so a slip would go unnoticed.
+fn is_spelling_of_section(name: &str) -> bool {
+    let letters: String = name.chars().filter(char::is_ascii_alphanumeric).collect();
+    matches!(letters.to_ascii_lowercase().as_str(), "xfairlead" | "fairlead")
 }
 
 /// Splits text into lines, dropping comments and joining a line that ends in a backslash with the next.
@@ -184,7 +190,9 @@ mod tests {
         assert_eq!(read(&[]), pairs(&first));
         let overridden = read(&["[X-Fairlead]\nport=\nPort=81\nPort=82\n"]);
         assert_eq!(overridden, pairs(&[first[0], first[1], ("Port", "81"), ("Port", "82")]));
-        assert_eq!(super::parse(&texts(&["[X-Fairlead]"])), Some(Vec::new()));
+        for header in ["[X-Fairlead]", "[X-fairlead]", "[x_fairlead]", "[Fairlead]"] {
+            assert_eq!(super::parse(&texts(&[header])), Some(Vec::new()), "{header}");
+        }
         assert_eq!(super::parse(&texts(&["[X-Fairlead]\nPort=80\\"])).unwrap(), pairs(&[("Port", "80")]));
     }
 

@@ -76,9 +76,21 @@ impl HoldArgs {
         }
     }
 
+    /// Prints the agent's response, and warns about a name that may be misspelt.
+    fn report(&self, response: &str) {
+        let (result, remark) = response.split_once("; ").unwrap_or((response, ""));
+        println!("{result}");
+        if !remark.is_empty() {
+            eprintln!("warning: {remark}, so that was not drained; check the name");
+        } else if result.ends_with(": 0 pods") && !self.start {
+            let names: Vec<_> = self.unit.iter().chain(&self.container).chain(&self.compose_project).cloned().collect();
+            eprintln!("warning: no running pod matches {}, so nothing was drained; check the name", names.join(" or "));
+        }
+    }
+
     async fn hold_unit(&self, state_dir: &Path, unit: &str) -> anyhow::Result<()> {
         let transition = if self.start { Transition::Start } else { Transition::Stop };
-        println!("{}", hold::request_hold(state_dir, transition, unit, self.timeout).await?);
+        self.report(&hold::request_hold(state_dir, transition, unit, self.timeout).await?);
         if transition == Transition::Stop {
             tokio::time::sleep(self.linger).await;
         }
@@ -92,7 +104,7 @@ impl HoldArgs {
         selectors: &[ContainerSelector],
     ) -> anyhow::Result<ContainerHold> {
         let hold = ContainerHold::request(state_dir, action, selectors, self.timeout).await?;
-        println!("{}", hold.response());
+        self.report(hold.response());
         if action != ContainerAction::Start {
             tokio::time::sleep(self.linger).await;
         }

@@ -80,8 +80,18 @@ impl ContainerRequest {
             number = requests.latest;
         });
         let (timeout, mut obstacles) = (self.timeout.min(MAX_TIMEOUT), Vec::new());
+        let mut remark = String::new();
         let work = async {
             let containers = self.scan(context, link, number, &mut obstacles).await?;
+            // That is no error, because the first deployment finds no container.
+            let is_unmatched = |selector: &&ContainerSelector| !containers.iter().any(|it| selector.matches(it));
+            if self.action != ContainerAction::Start
+                && containers.iter().any(|container| container.is_running)
+                && let Some(ContainerSelector::Name(name) | ContainerSelector::ComposeProject(name)) =
+                    self.selectors.iter().find(is_unmatched)
+            {
+                remark = format!("; no container with fairlead.io/ labels matches {name:?}");
+            }
             let mut updated = Ok(());
             link.requests.send_modify(|requests| updated = self.update_holds(requests, number, &containers));
             updated?;
@@ -92,7 +102,7 @@ impl ContainerRequest {
             obstacles.truncate(MAX_NAMED);
             if obstacles.is_empty() { error } else { format!("{error}: {}", obstacles.join("; ")) }
         });
-        super::respond(&mut stream, &result).await;
+        super::respond(&mut stream, &result, &remark).await;
         if self.action == ContainerAction::StopWhileConnected {
             if result.is_ok() {
                 let _ = tokio::time::timeout(ATTACHED_LIMIT, stream.read_u8()).await;

@@ -16,6 +16,14 @@ pub(super) fn parse(value: &str, default_port: Option<u16>) -> Result<Value, Str
         Err(_) => Ok(text.into()),
     };
     match handler {
+        "http" | "https" | "tcp" | "half-open" | "grpc" if rest.starts_with("//") => {
+            let url = rest.trim_start_matches('/');
+            let (authority, path) = url.split_at(url.find('/').unwrap_or(url.len()));
+            let number = authority.rsplit_once(':').map_or("", |(_, number)| number);
+            Err(format!(
+                "Probe={value} is a URL, but a probe goes to the pod's own address: write {handler}:{number}{path}"
+            ))
+        }
         "http" | "https" => {
             let (number, path) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
             let path = if path.is_empty() { "/" } else { path };
@@ -32,5 +40,19 @@ pub(super) fn parse(value: &str, default_port: Option<u16>) -> Result<Value, Str
             Ok(json!({"exec": {"command": command}}))
         }
         _ => Err(format!("Probe={value} is invalid: expected {SYNTAX}")),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn refuses_a_url_and_gives_the_right_form() {
+        for (url, form) in [("http://localhost:8080/healthz", "http:8080/healthz"), ("grpc://[::1]:9000", "grpc:9000")]
+        {
+            assert!(parse(url, Some(80)).unwrap_err().ends_with(&format!("write {form}")), "{url}");
+            assert!(parse(form, None).is_ok());
+        }
     }
 }
