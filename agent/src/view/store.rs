@@ -13,14 +13,17 @@ use fairlead_proto::view::NodeView;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use prost::Message as _;
-use std::fs::{File, OpenOptions};
+use std::fs::{File, OpenOptions, Permissions};
 use std::io::{self, Write as _};
+use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
 const MAGIC: &[u8] = b"fairlead agent state 3\n";
 const SNAPSHOT_FILE: &str = "view";
 const LOG_FILE: &str = "deltas";
 const TEMPORARY_FILE: &str = "view.tmp";
+/// The view holds the node's pods, with the headers and commands of their probes.
+const PRIVATE_MODE: u32 = 0o600;
 /// Items per snapshot record. This many are held in memory twice while a record is written or read.
 const ITEMS_PER_RECORD: usize = 2_000;
 /// The log is compacted into a new snapshot once it exceeds both this size and the snapshot's.
@@ -68,6 +71,13 @@ pub fn read_cluster(directory: &Path) -> io::Result<Option<Welcome>> {
     Ok(Some(cluster).filter(|cluster| !cluster.cluster_id.is_empty()))
 }
 
+/// Closes the files to other users, whatever the umask was when they were created. They need not exist.
+fn make_private(directory: &Path) {
+    for name in [SNAPSHOT_FILE, LOG_FILE] {
+        let _ = std::fs::set_permissions(directory.join(name), Permissions::from_mode(PRIVATE_MODE));
+    }
+}
+
 /// The state saved by the previous run.
 #[derive(Debug, Default)]
 pub struct SavedState {
@@ -97,6 +107,7 @@ impl ViewStore {
         let display_path = directory.display().to_string();
         let io_error = |source| StateError::Io { path: display_path.clone(), source };
         std::fs::create_dir_all(directory).map_err(io_error)?;
+        make_private(directory);
         let lock = OpenOptions::new()
             .create(true)
             .truncate(false)
@@ -160,10 +171,11 @@ impl ViewStore {
     /// Atomically replaces the snapshot and truncates the log. Both are left intact if the new snapshot cannot be
     /// written.
     fn replace_snapshot(&mut self, bytes: &[u8]) -> io::Result<()> {
-        let new = AtomicFile::with_content(self.directory.join(TEMPORARY_FILE), 0o666, bytes)?;
+        let new = AtomicFile::with_content(self.directory.join(TEMPORARY_FILE), PRIVATE_MODE, bytes)?;
         self.log = None;
         new.commit(&self.directory.join(SNAPSHOT_FILE))?;
         self.log = Some(File::create(self.directory.join(LOG_FILE))?);
+        make_private(&self.directory);
         self.log_bytes = 0;
         self.snapshot_bytes = bytes.len() as u64;
         Ok(())
