@@ -1,8 +1,8 @@
 //! Turns readings of the kernel's counters into the connections and failures since the previous reading. Pure.
 //!
 //! The kernel cannot count a reply that never comes. The unanswered attempts of a flow are therefore those that exceed
-//! its replies even after [`ANSWER_TIME`]. Replies to newer attempts can hide some until the flow pauses, but an
-//! attempt that is answered in time never counts.
+//! its replies even after [`ANSWER_TIME`]. While a flow is busy, the replies to newer attempts hide those, so the
+//! handshakes that conntrack lists for that long count too. An attempt that is answered in time never counts.
 
 use crate::plan::service::Protocol;
 use std::collections::HashMap;
@@ -27,6 +27,14 @@ pub(super) struct Flow {
     pub frontend: SocketAddr,
     /// `None` if the node had none.
     pub endpoint: Option<SocketAddr>,
+}
+
+/// A TCP connection whose SYN has no answer.
+#[derive(Clone, Copy)]
+pub(super) struct Handshake {
+    pub client: SocketAddr,
+    pub frontend: SocketAddr,
+    pub endpoint: SocketAddr,
 }
 
 /// What a counter counts.
@@ -82,6 +90,9 @@ struct FlowState {
     /// can be negative.
     open: i64,
     waiting: Option<Waiting>,
+    /// The clients' sockets whose handshakes were last listed, each with the time of its first listing, or with `None` once it
+    /// has counted.
+    handshakes: HashMap<SocketAddr, Option<Instant>>,
 }
 
 #[derive(Clone, Copy)]
@@ -124,6 +135,28 @@ impl Tally {
         changed
     }
 
+    /// Returns whether some TCP attempt is neither replied to nor counted as unanswered.
+    pub fn has_open_attempts(&self) -> bool {
+        self.flows.values().any(|state| state.waiting.is_some())
+    }
+
+    /// Takes the unanswered handshakes after the reading of `now`, and returns the flows with new failures.
+    pub fn take_stuck(&mut self, handshakes: &[Handshake], now: Instant) -> Vec<(Flow, Counts)> {
+        let mut by_flow: HashMap<Flow, Vec<SocketAddr>> = HashMap::new();
+        for &Handshake { client, frontend, endpoint } in handshakes {
+            let inside = Flow { protocol: Protocol::Tcp, client: client.ip(), frontend, endpoint: Some(endpoint) };
+            let outside = if client.is_ipv4() { IpAddr::from([0_u8; 4]) } else { IpAddr::from([0_u8; 16]) };
+            let flow = if self.flows.contains_key(&inside) { inside } else { Flow { client: outside, ..inside } };
+            by_flow.entry(flow).or_default().push(client);
+        }
+        let mut changed = Vec::new();
+        for (flow, state) in &mut self.flows {
+            let unanswered = state.take_stuck(by_flow.remove(flow).unwrap_or_default(), now);
+            changed.extend((unanswered > 0).then(|| (*flow, Counts { unanswered, ..Counts::default() })));
+        }
+        changed
+    }
+
     /// Takes a reading whose counts are history, so that only later ones are returned.
     pub fn skip(&mut self, counters: impl IntoIterator<Item = Counter>) {
         for Counter { flow, stage, packets, updated_at } in counters {
@@ -163,6 +196,26 @@ impl FlowState {
         }
     }
 
+    /// Returns how many of the open attempts have been listed for their whole time, and closes them.
+    fn take_stuck(&mut self, clients: Vec<SocketAddr>, now: Instant) -> u64 {
+        let previous = std::mem::take(&mut self.handshakes);
+        let mut stuck: i64 = 0;
+        for client in clients {
+            // Without an open attempt, the counters have accounted for it.
+            let mut since = previous.get(&client).copied().unwrap_or(Some(now)).filter(|_| self.open > 0);
+            if since.take_if(|since| now >= *since + ANSWER_TIME).is_some() {
+                stuck += 1;
+            }
+            self.handshakes.insert(client, since);
+        }
+        let overdue = stuck.min(self.open.max(0));
+        self.open -= overdue;
+        if let Some(waiting) = &mut self.waiting {
+            waiting.attempts -= overdue;
+        }
+        overdue.unsigned_abs()
+    }
+
     /// Returns how many of the open attempts have had their time, and closes them.
     fn take_unanswered(&mut self, now: Instant) -> u64 {
         let is_old = |seen: &Option<Seen>| seen.is_none_or(|seen| now >= seen.updated_at + ANSWER_TIME);
@@ -174,6 +227,9 @@ impl FlowState {
             waited.map_or(0, |waiting| waiting.attempts.max(0))
         };
         self.open -= overdue;
+        // These attempts must not count again as handshakes.
+        let uncounted = self.handshakes.values_mut().filter(|since| since.is_some());
+        uncounted.take(usize::try_from(overdue).unwrap_or(0)).for_each(|since| *since = None);
         if self.seen.iter().all(is_old) {
             // Answers that came too late must not hide future failures.
             self.open = 0;
@@ -276,6 +332,23 @@ mod tests {
         let mut read = |now| flow.read(now, &[(Attempt, 50 * now, now), (Answer, 40 * now, now)])[2];
         let unanswered: Vec<u64> = (1..=8).map(|step| read(2 * step)).collect();
         assert_eq!(unanswered, [0, 0, 0, 0, 0, 20, 20, 20]);
+    }
+
+    #[test]
+    fn handshake_that_stays_listed_counts_once_while_the_flow_is_busy() {
+        let mut flow = Readings::new(Protocol::Tcp);
+        let mut read = |now: u16| {
+            let seconds = u64::from(now);
+            let counted =
+                flow.read(seconds, &[(Attempt, 30 * seconds, seconds), (Answer, 30 * seconds - 2, seconds)])[2];
+            let Flow { client, frontend, endpoint, .. } = *flow.tally.flows.keys().next().unwrap();
+            // One is lost, and one is under way at each reading.
+            let listed =
+                [1, now].map(|port| Handshake { client: (client, port).into(), frontend, endpoint: endpoint.unwrap() });
+            let stuck = flow.tally.take_stuck(&listed, flow.start + Duration::from_secs(seconds));
+            counted + stuck.iter().map(|(_, counts)| counts.unanswered).sum::<u64>()
+        };
+        assert_eq!([10, 11, 12, 14, 16].map(&mut read), [0, 0, 1, 0, 0]);
     }
 
     #[test]

@@ -7,8 +7,8 @@ use super::prometheus;
 use super::rules::{ATTEMPT_SETS, CounterSet, REPLY_SETS, Scope};
 use super::services::Services;
 use super::tables::{CounterTables, Installation};
-use super::tally::{ANSWER_TIME, Counter, Counts, Flow, TIMEOUT, Tally};
-use crate::kernel::linux::NftSocket;
+use super::tally::{ANSWER_TIME, Counter, Counts, Flow, Handshake, TIMEOUT, Tally};
+use crate::kernel::linux::{ConntrackSocket, NftSocket};
 use crate::plan::host::OUTLIER_TABLE;
 use crate::plan::{Family, NodeFacts};
 use crate::view::shared::{SharedView, Subscription};
@@ -242,7 +242,12 @@ impl Reader {
         }
 
         if let Some((_, tally)) = self.tallies.get_mut(&family).filter(|(known, _)| *known == handle) {
-            return Ok(tally.advance(counters, now));
+            let mut flows = tally.advance(counters, now);
+            if tally.has_open_attempts() || flows.iter().any(|(_, counts)| counts.unanswered > 0) {
+                // Without the list, these attempts count once their flow pauses.
+                flows.extend(tally.take_stuck(&list_handshakes(family).unwrap_or_default(), now));
+            }
+            return Ok(flows);
         }
         let mut tally = Tally::default();
         let mut flows = Vec::new();
@@ -266,4 +271,16 @@ fn read_set(socket: &mut NftSocket, family: Family, set: CounterSet) -> io::Resu
         }
     })?;
     Ok(counters)
+}
+
+/// Returns the Service connections whose SYN has no answer, as far as they fit the limit.
+fn list_handshakes(family: Family) -> io::Result<Vec<Handshake>> {
+    const MAX_HANDSHAKES: usize = 16_384;
+    let mut handshakes = Vec::new();
+    ConntrackSocket::open()?.visit_unanswered(family, |flow, endpoint| {
+        if handshakes.len() < MAX_HANDSHAKES {
+            handshakes.push(Handshake { client: flow.from, frontend: flow.to, endpoint });
+        }
+    })?;
+    Ok(handshakes)
 }

@@ -39,6 +39,11 @@ pub fn rank<K: Ord>(
     for (key, figures) in entries {
         sums.entry(key).or_default().include(&figures);
     }
+    // A connection fails some time after it was made, which may have been before the window.
+    for figures in sums.values_mut() {
+        figures.connections = figures.connections.max(figures.failures());
+        figures.connections_per_second = figures.connections_per_second.max(figures.failures_per_second);
+    }
     let mut ranked = Vec::from_iter(sums);
     // The sort is stable, so entries with equal figures stay in the order of their keys.
     ranked.sort_by(|(_, left), (_, right)| {

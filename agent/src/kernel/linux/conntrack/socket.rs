@@ -43,22 +43,31 @@ impl ConntrackSocket {
         self.delete_if_still_unanswered(&listed)
     }
 
+    /// Calls `visit` with the client, the frontend and the endpoint of each Service connection whose SYN is unanswered.
+    pub(crate) fn visit_unanswered(
+        &mut self,
+        family: Family,
+        mut visit: impl FnMut(FlowTuple, SocketAddr),
+    ) -> io::Result<()> {
+        self.0.dump_service_connections(family, true, |entries, _| {
+            for entry in entries.iter().filter(|entry| entry.unanswered && entry.is_service_flow) {
+                let flow = FlowTuple { protocol: Protocol::Tcp, from: entry.source, to: entry.flow.destination };
+                visit(flow, entry.flow.answered_from);
+            }
+            Ok(0)
+        })?;
+        Ok(())
+    }
+
     /// Returns at most [`MAX_UNANSWERED`] such connections, each with its endpoint.
     fn list_unanswered(&mut self, endpoints: &BTreeSet<SocketAddr>) -> io::Result<Vec<(FlowTuple, SocketAddr)>> {
         let families: BTreeSet<Family> = endpoints.iter().map(|endpoint| Family::from_ip(endpoint.ip())).collect();
         let mut listed = Vec::new();
         for family in families {
-            self.0.dump_service_connections(family, true, |entries, _| {
-                for entry in entries {
-                    let endpoint = entry.flow.answered_from;
-                    let is_stuck = entry.unanswered && entry.is_service_flow && endpoints.contains(&endpoint);
-                    if is_stuck && listed.len() < MAX_UNANSWERED {
-                        let flow =
-                            FlowTuple { protocol: Protocol::Tcp, from: entry.source, to: entry.flow.destination };
-                        listed.push((flow, endpoint));
-                    }
+            self.visit_unanswered(family, |flow, endpoint| {
+                if endpoints.contains(&endpoint) && listed.len() < MAX_UNANSWERED {
+                    listed.push((flow, endpoint));
                 }
-                Ok(0)
             })?;
         }
         Ok(listed)
