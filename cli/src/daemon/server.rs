@@ -76,6 +76,9 @@ pub struct ServerArgs {
     /// entry in --initial-cluster [default: derived from --listen-peer]
     #[arg(long, env = "FAIRLEAD_ADVERTISE_PEER", value_name = "HOST:PORT")]
     advertise_peer: Option<String>,
+    /// Comma-separated peer addresses at which to look for members that do not respond, as after all servers have moved
+    #[arg(long, env = "FAIRLEAD_PEER_HINTS", value_delimiter = ',', value_name = "HOST:PORT")]
+    peer_hints: Option<Vec<String>>,
     /// Interface whose address replaces the advertised one, also in --listen-dns, once the host has lost that. Only a
     /// cluster of one host follows it; any other server fails, and names the command that moves it
     #[arg(long, env = "FAIRLEAD_ADVERTISE_INTERFACE", value_name = "NAME")]
@@ -259,6 +262,7 @@ fn run_options(args: &ServerArgs, file: &ServerArgs) -> anyhow::Result<fairlead_
         Some("0" | "0s") => Some(Duration::ZERO),
         Some(text) => Some(settings::parse_duration_setting(text).context("--keep-endpoints")?),
     };
+    options.peer_hints = args.peer_hints.clone().or_else(|| file.peer_hints.clone()).unwrap_or_default();
     options.advertise_peer = args.advertise_peer.clone().or_else(|| file.advertise_peer.clone());
     options.backup_recipients = backup_recipients(args, file)?;
     let defaults = Timing::default();

@@ -8,8 +8,15 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 /// Settings that are lists, and that the daemons read as arrays.
-const ARRAY_KEYS: [&str; 6] =
-    ["server", "backup-recipient", "tls-names", "external-ip-cidrs", "dns-upstream", "dns-allow-recursion"];
+const ARRAY_KEYS: [&str; 7] = [
+    "server",
+    "peer-hints",
+    "backup-recipient",
+    "tls-names",
+    "external-ip-cidrs",
+    "dns-upstream",
+    "dns-allow-recursion",
+];
 /// Settings that are lists, and that the daemons read as comma-separated strings.
 const COMMA_SEPARATED_KEYS: [&str; 7] =
     ["initial-cluster", "service-cidr", "cluster-cidr", "pod-cidr", "node-ip", "node-labels", "container-socket"];

@@ -72,11 +72,13 @@ impl maintenance_server::Maintenance for MaintenanceService {
         }
         let (sender, receiver) = mpsc::channel(BUFFERED_CHUNKS);
         let runtime = Handle::current();
+        let settings: serde_json::Value = serde_json::from_str(&self.settings).unwrap_or_default();
         tokio::task::spawn_blocking(move || {
-            let written = backup::write(
+            let written = backup::write_with_domain(
                 BufWriter::with_capacity(CHUNK_BYTES, ChunkWriter(sender.clone(), runtime.clone())),
                 &view,
                 position,
+                settings["clusterDomain"].as_str().unwrap_or_default(),
             );
             let final_chunk = match written {
                 Ok(()) => Ok(SnapshotPart { revision, last: true, ..SnapshotPart::default() }),

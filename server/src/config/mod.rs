@@ -138,6 +138,8 @@ pub struct RunOptions {
     pub timing: Timing,
     /// This member's peer address, if it is not the one in the initial cluster.
     pub advertise_peer: Option<String>,
+    /// Further peer addresses at which to look for the members that do not respond.
+    pub peer_hints: Vec<String>,
     /// Set if nobody chose `advertise_peer`. The member then moves to it only in a cluster of one host, and otherwise
     /// fails to start with this message.
     pub move_error: Option<String>,

@@ -7,12 +7,13 @@ use crate::raft::Consensus;
 use crate::runtime::alarms::Alarms;
 use crate::runtime::time::now_ms;
 use crate::storage::backup;
+use crate::storage::disk::free_disk_bytes;
 use crate::storage::encryption::Recipients;
 use fairlead_proto::fs::AtomicFile;
 use fairlead_proto::v1::BackupStatus;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Write as _};
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -43,6 +44,17 @@ pub struct Schedule {
     pub every: Duration,
     /// How many of the newest backups to keep. At least one is always kept.
     pub keep: usize,
+}
+
+/// The server's other settings that concern its backups.
+#[derive(Clone, Default)]
+pub(crate) struct Options {
+    /// If set, the backups are encrypted.
+    pub recipients: Option<Recipients>,
+    pub cluster_domain: String,
+    pub data_dir: PathBuf,
+    /// The free bytes on the data directory's disk below which the cluster rejects writes.
+    pub min_free: u64,
 }
 
 /// Generates and parses the backup file names of one member of one cluster.
@@ -102,14 +114,14 @@ fn backups_to_prune(backups: Vec<BackupFile>, keep: usize, now: jiff::Timestamp)
 
 /// Writes unencrypted backups on schedule until cancelled, and raises the `backup` alarm while they fail or hang.
 pub async fn run(consensus: Consensus, schedule: Schedule, alarms: Arc<Alarms>, cancel: CancellationToken) {
-    run_with(consensus, schedule, None, alarms, watch::Sender::default(), cancel).await;
+    run_with(consensus, schedule, Options::default(), alarms, watch::Sender::default(), cancel).await;
 }
 
-/// Like [`run`], but encrypts the backups if there are `recipients`, and keeps `status` up to date.
+/// Like [`run`], with further `options`, and keeps `status` up to date.
 pub(crate) async fn run_with(
     consensus: Consensus,
     schedule: Schedule,
-    recipients: Option<Recipients>,
+    options: Options,
     alarms: Arc<Alarms>,
     status: watch::Sender<BackupStatus>,
     cancel: CancellationToken,
@@ -132,7 +144,7 @@ pub(crate) async fn run_with(
         let result = tokio::select! {
             () = cancel.cancelled() => return,
             () = report_stall => continue,
-            result = back_up_if_due(&consensus, &schedule, recipients.clone(), saved_digest.as_deref()) => result,
+            result = back_up_if_due(&consensus, &schedule, options.clone(), saved_digest.as_deref()) => result,
         };
         let set_age = |age| status.send_modify(|status| status.newest_ms = now_ms().saturating_sub(millis(age)));
         let (problem, delay) = match result {
@@ -176,7 +188,7 @@ enum Attempt {
 async fn back_up_if_due(
     consensus: &Consensus,
     schedule: &Schedule,
-    recipients: Option<Recipients>,
+    options: Options,
     saved_digest: Option<&str>,
 ) -> Result<Attempt, String> {
     let cluster = consensus.local_snapshot().state.settings().cluster_id.clone();
@@ -185,7 +197,7 @@ async fn back_up_if_due(
     }
     let naming = BackupNaming::new(&cluster, &consensus.status().name);
     let folder = schedule.folder.clone();
-    let (listed_folder, listed_naming, is_encrypted) = (folder.clone(), naming.clone(), recipients.is_some());
+    let (listed_folder, listed_naming, is_encrypted) = (folder.clone(), naming.clone(), options.recipients.is_some());
     let (newest, least_age) = off_runtime(move || find_newest(&listed_folder, &listed_naming, is_encrypted)).await?;
     if let Some(age) = least_age.filter(|age| *age < schedule.every) {
         return Ok(Attempt::NotDue { age });
@@ -208,12 +220,18 @@ async fn back_up_if_due(
             return File::open(folder.join(newest.name))?.set_modified(SystemTime::now());
         }
         let now = jiff::Timestamp::now();
-        let name = naming.file_name(now, revision, recipients.is_some());
-        write_atomically(&folder, &name, |file| match &recipients {
-            None => backup::write(file, &snapshot, position),
+        let write = |output: &mut dyn io::Write| {
+            backup::write_with_domain(output, &snapshot, position, &options.cluster_domain)
+        };
+        let mut size = ByteCount(0);
+        write(&mut size)?;
+        make_room(&folder, &oldest_first(list_backups(&folder, &naming)?, now), size.0, &options)?;
+        let name = naming.file_name(now, revision, is_encrypted);
+        write_atomically(&folder, &name, |file| match &options.recipients {
+            None => write(file),
             Some(recipients) => {
                 let (mut encrypted, _) = recipients.encrypt(file)?;
-                backup::write(&mut encrypted, &snapshot, position)?;
+                write(&mut encrypted)?;
                 encrypted.finish()
             }
         })?;
@@ -224,6 +242,48 @@ async fn back_up_if_due(
         Ok(())
     };
     off_runtime(work).await.map(|()| Attempt::Saved { digest })
+}
+
+/// Counts what is written to it.
+struct ByteCount(u64);
+
+impl io::Write for ByteCount {
+    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
+        self.0 += bytes.len() as u64;
+        Ok(bytes.len())
+    }
+
+    fn flush(&mut self) -> io::Result<()> {
+        Ok(())
+    }
+}
+
+/// Deletes old `backups` early if a new one of `size` bytes would use the space that the database needs.
+fn make_room(folder: &Path, backups: &[BackupFile], size: u64, options: &Options) -> io::Result<()> {
+    let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
+    if device(folder) != device(&options.data_dir) {
+        return Ok(());
+    }
+    // The database must be able to grow until the next backup.
+    let reserve = options.min_free.saturating_add(options.min_free / 4);
+    let missing = reserve.saturating_add(size).saturating_sub(free_disk_bytes(folder)?);
+    let paths: Vec<PathBuf> = backups.iter().map(|backup| folder.join(&backup.name)).collect();
+    let sizes: Vec<u64> = paths.iter().map(|path| fs::metadata(path).map_or(0, |metadata| metadata.len())).collect();
+    let count = count_to_delete(&sizes, missing).ok_or_else(|| {
+        io::Error::other(
+            "it would leave too little above --min-free-mib; free up space, or put --backup-dir on another disk",
+        )
+    })?;
+    for path in &paths[..count] {
+        tracing::warn!(file = %path.display(), "deleting a backup early, because the disk is low on space");
+        fs::remove_file(path)?;
+    }
+    Ok(())
+}
+
+/// Returns how many of the oldest files free `missing` bytes, or `None` if that takes the newest one too.
+fn count_to_delete(sizes: &[u64], missing: u64) -> Option<usize> {
+    (0..sizes.len().max(1)).find(|count| sizes[..*count].iter().sum::<u64>() >= missing)
 }
 
 async fn off_runtime<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> Result<T, String> {
@@ -286,6 +346,13 @@ fn write_atomically(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn makes_room_with_the_oldest_backups_but_never_the_newest() {
+        let counts = [0, 10, 11, 30, 31].map(|missing| count_to_delete(&[10, 20, 40], missing));
+        assert_eq!(counts, [Some(0), Some(1), Some(2), Some(2), None]);
+        assert_eq!([0, 1].map(|missing| count_to_delete(&[], missing)), [Some(0), None]);
+    }
 
     #[test]
     fn prunes_only_own_oldest_backups() {

@@ -25,6 +25,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// While the log does not grow and there is enough space, up to this many checks in a row are left out.
 const MAX_SKIPPED_CHECKS: u32 = 9;
 const MIB: u64 = 1024 * 1024;
+/// With fewer free inodes, the member raises an alarm.
+const MIN_FREE_INODES: u64 = 1_000;
 /// Size of the Raft log, in bytes, above which its older half is purged.
 const MAX_LOG_BYTES: u64 = 128 * MIB;
 /// Once the quota is reached, writes resume below this percentage of it, to avoid flapping.
@@ -240,7 +242,13 @@ pub async fn monitor(
         let alarm =
             decision.refuse.as_ref().map(|reason| format!("writes are blocked, except for {exceptions}: {reason}"));
         alarms.set("space", alarm);
-        alarms.set("disk", decision.alarm.clone());
+        let few_inodes = consensus.free_inodes().filter(|free| *free < MIN_FREE_INODES).map(|free| {
+            let name = &usage.own.0;
+            format!(
+                "the disk of {name} is running out of inodes ({free} free); delete files there, or the server will stop"
+            )
+        });
+        alarms.set("disk", decision.alarm.clone().or(few_inodes));
         previous = decision;
     }
 }

@@ -319,6 +319,10 @@ impl Consensus {
         self.inner.disk.free_bytes()
     }
 
+    pub(crate) fn free_inodes(&self) -> Option<u64> {
+        self.inner.disk.free_inodes()
+    }
+
     /// Returns the fatal failure that stopped this member, if any.
     #[must_use]
     pub fn failure(&self) -> Option<String> {

@@ -1,7 +1,10 @@
 //! Member startup: opens the peer listener and storage, starts Raft, and registers the member in the cluster.
 
+mod configured;
 mod monitor;
 mod register;
+
+use configured::{advertised_address, initial_members, validate_initial_cluster};
 
 use crate::machine::ranges::Cidrs;
 use crate::raft::config::raft_config;
@@ -21,7 +24,7 @@ use crate::runtime::open_files::Port;
 use crate::storage::data_dir::{self, cluster_file};
 use crate::storage::joined::JoinRecord;
 use crate::storage::raft_types::fingerprint;
-use crate::storage::raft_types::{MemberAddress, member_id};
+use crate::storage::raft_types::member_id;
 use crate::storage::{Identity, OpenError, Storage, backup, recover};
 use crate::transport::grpc;
 use crate::transport::listener::{Connection, ListenSocket, Security, port_connections};
@@ -38,7 +41,7 @@ use fairlead_proto::tls::Transport;
 use ipnet::{IpNet, Ipv4Net};
 use monitor::{announce_history, stop_if_removed, watch_raft_metrics};
 use openraft::storage::RaftStateMachine as _;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -47,7 +50,6 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, mpsc, watch};
 use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
-use tonic::transport::Endpoint;
 use tower::Layer as _;
 
 /// How long peer connections may stay open after shutdown starts.
@@ -145,6 +147,8 @@ pub enum StartError {
 /// The peer address that a member asks the others to dial.
 #[derive(Default)]
 pub(crate) struct Advertising {
+    /// Peer addresses at which any other member may be found.
+    pub peer_hints: Vec<String>,
     /// `None` for the one in `initial_cluster`.
     pub address: Option<String>,
     /// If set, the member fails with this message instead of leaving the address at which other hosts know it.
@@ -176,7 +180,7 @@ impl Consensus {
         let address = config.listen_peer;
         let listener = ListenSocket::open(address).await;
         let listener = listener.map_err(|error| StartError::Listen { address, error })?;
-        let (mut storage, peers, greeter) = open_data_dir(&config, advertised).await?;
+        let (mut storage, peers, greeter) = open_data_dir(&config, advertised, &advertising.peer_hints).await?;
         if let Some(error) = advertising.move_error
             && is_move_noticed(&config, &storage, &peers, &greeter.advertised)
         {
@@ -345,6 +349,7 @@ impl Consensus {
 async fn open_data_dir(
     config: &ConsensusConfig,
     advertised: String,
+    peer_hints: &[String],
 ) -> Result<(Storage, Arc<Peers>, Arc<Greeter>), StartError> {
     let unusable = |error: std::io::Error| StartError::Founding(error.to_string());
     data_dir::finish_interrupted(&config.data_dir).map_err(|error| directory_error(config, error))?;
@@ -375,12 +380,22 @@ async fn open_data_dir(
         stored = snapshot.meta.last_membership;
     }
     let stored: BTreeMap<_, _> = stored.membership().nodes().map(|(id, node)| (*id, node.clone())).collect();
+    let names: Vec<String> = stored.values().map(|member| member.name.clone()).collect();
+    if cluster_file::added_names(&cluster, &storage.founding)
+        .iter()
+        .any(|added| !names.iter().any(|name| name == added))
+    {
+        let was = format!("member {} of the cluster {}", config.name, storage.founding);
+        let is = format!("member {} of {cluster}", config.name);
+        return Err(OpenError::Foreign { path: config.data_dir.clone(), was, is }.into());
+    }
     let members = if stored.is_empty() { initial_members(config) } else { stored };
     let peers = Peers::new(config.id(), fingerprint, &config.transport, members, Timing::of(config));
     let peers = Arc::new(peers.map_err(|error| StartError::Founding(format!("--initial-cluster: {error}")))?);
     // The original list says nothing new, and its addresses may belong to other hosts by now.
     let is_edited = config.joined.is_some() || storage.founding != cluster;
-    let configured = if is_edited { config.initial_cluster.clone() } else { Vec::new() };
+    let mut configured = if is_edited { config.initial_cluster.clone() } else { Vec::new() };
+    configured.extend(names.iter().flat_map(|name| peer_hints.iter().map(|address| (name.clone(), address.clone()))));
     let versions = storage.data_versions.clone();
     let greeter = Greeter::new(config.id(), advertised, configured, peers.clone(), config.transport.clone(), versions);
     Ok((storage, peers, Arc::new(greeter)))
@@ -425,47 +440,6 @@ impl ConsensusConfig {
     fn id(&self) -> u64 {
         self.joined.as_ref().map_or_else(|| member_id(&self.name), |joined| joined.id)
     }
-}
-
-/// Returns the members that are known without a log: those in the join response or in `--initial-cluster`.
-fn initial_members(config: &ConsensusConfig) -> BTreeMap<u64, MemberAddress> {
-    let address = |name: &String, address: &String| MemberAddress { name: name.clone(), peer_address: address.clone() };
-    match &config.joined {
-        Some(joined) => joined.members.iter().map(|(id, name, peer)| (*id, address(name, peer))).collect(),
-        None => config.initial_cluster.iter().map(|(name, peer)| (member_id(name), address(name, peer))).collect(),
-    }
-}
-
-/// Returns the peer address that this member asks the others to dial.
-fn advertised_address(config: &ConsensusConfig, advertise_peer: Option<String>) -> Result<String, StartError> {
-    let Some(address) = advertise_peer else {
-        let listed = config.initial_cluster.iter().find(|(name, _)| *name == config.name);
-        return Ok(listed.map(|(_, address)| address.clone()).unwrap_or_default());
-    };
-    let has_port = address.rsplit_once(':').is_some_and(|(host, port)| !host.is_empty() && port.parse::<u16>().is_ok());
-    if !has_port || Endpoint::from_shared(format!("http://{address}")).is_err() {
-        return Err(StartError::Founding(format!("--advertise-peer: {address:?} is not HOST:PORT")));
-    }
-    Ok(address)
-}
-
-fn validate_initial_cluster(config: &ConsensusConfig) -> Result<(), StartError> {
-    let list = &config.initial_cluster;
-    let names: BTreeSet<&String> = list.iter().map(|(name, _)| name).collect();
-    let ids: BTreeSet<u64> = list.iter().map(|(name, _)| member_id(name)).collect();
-    let addresses: BTreeSet<&String> = list.iter().map(|(_, address)| address).collect();
-    let problem = if !names.contains(&config.name) {
-        format!("this member ({}) is not listed; add it or correct --name", config.name)
-    } else if names.len() < list.len() {
-        "a name occurs twice; member names must be unique".to_owned()
-    } else if addresses.len() < list.len() {
-        "an address occurs twice; peer addresses must be unique".to_owned()
-    } else if ids.len() < list.len() {
-        "two names hash to the same member ID; rename one of them".to_owned()
-    } else {
-        return Ok(());
-    };
-    Err(StartError::Founding(format!("--initial-cluster: {problem}")))
 }
 
 async fn serve(connections: ReceiverStream<Connection>, service: PeerService, cancel: CancellationToken) {

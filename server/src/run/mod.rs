@@ -124,7 +124,11 @@ async fn serve(
         joined = load_or_join(&config, &consensus_config, &tls_context) => joined?,
         () = cancel.cancelled() => return Ok(()),
     };
-    let advertising = Advertising { address: options.advertise_peer.clone(), move_error: options.move_error.clone() };
+    let advertising = Advertising {
+        address: options.advertise_peer.clone(),
+        move_error: options.move_error.clone(),
+        peer_hints: options.peer_hints.clone(),
+    };
     let peer_connections = tls_context.certificates.as_ref().map(|certificates| certificates.peer_connections());
     // A member without data waits here for the other members, so this must be cancellable.
     let consensus = tokio::select! {
@@ -332,9 +336,14 @@ fn spawn_maintenance(
         quota::monitor(consensus.clone(), config.limits, quota_gate.clone(), nodes.own.clone(), serving.clone()),
     );
     if let Some(schedule) = config.backups.clone() {
-        let recipients = options.backup_recipients.clone();
+        let options = backups::Options {
+            recipients: options.backup_recipients.clone(),
+            cluster_domain: config.cluster_domain.clone(),
+            data_dir: config.data_dir.clone(),
+            min_free: config.limits.min_free,
+        };
         let (alarms, status) = (nodes.own.clone(), nodes.backups.clone());
-        let backup_task = backups::run_with(consensus.clone(), schedule, recipients, alarms, status, serving.clone());
+        let backup_task = backups::run_with(consensus.clone(), schedule, options, alarms, status, serving.clone());
         tasks.spawn_infallible("backups", backup_task);
     }
     quota_gate

@@ -84,7 +84,19 @@ pub struct BackupInfo {
 /// # Errors
 /// Returns any I/O error from `writer`.
 pub fn write(writer: impl Write, snapshot: &Snapshot, position: (u64, u64)) -> io::Result<()> {
-    snapshot::encode(writer, &build_snapshot_meta(position)?, snapshot).map(drop)
+    write_with_domain(writer, snapshot, position, "")
+}
+
+/// Like [`write()`], and records the cluster domain, which is a setting of the servers and no part of the state.
+pub(crate) fn write_with_domain(
+    writer: impl Write,
+    snapshot: &Snapshot,
+    position: (u64, u64),
+    domain: &str,
+) -> io::Result<()> {
+    let meta = codec::encode_snapshot_meta(&build_snapshot_meta(position)?);
+    snapshot::encode_with_header(writer, &wire::SnapshotMeta { cluster_domain: domain.to_owned(), ..meta }, snapshot)
+        .map(drop)
 }
 
 /// Reads and verifies a whole backup, and returns its summary.
@@ -123,13 +135,15 @@ pub struct SavedCluster {
     pub members: Vec<(String, String)>,
     /// The certificates of the CAs that its nodes trust, in PEM format.
     pub client_cas: Vec<String>,
+    /// The DNS zone. A restored data directory lacks it, and so does a backup from before version 0.5.0.
+    pub cluster_domain: Option<String>,
 }
 
 impl SavedCluster {
     fn new(state: &crate::machine::State, members: Vec<(String, String)>) -> Self {
         let authorities = crate::pki::authority::authorities(state, crate::pki::Purpose::Client);
         let client_cas = authorities.iter().map(|authority| authority.certificate_pem.clone()).collect();
-        Self { service_cidr: state.settings().service_cidr.clone(), members, client_cas }
+        Self { service_cidr: state.settings().service_cidr.clone(), members, client_cas, cluster_domain: None }
     }
 
     /// Reads and verifies a backup, which may be encrypted to one of `identities`.
@@ -137,9 +151,12 @@ impl SavedCluster {
     /// # Errors
     /// See [`inspect_with`].
     pub fn from_backup(path: &Path, identities: &Identities) -> io::Result<Self> {
-        let state = read(path, identities)?.snapshot.state;
+        let backup = read(path, identities)?;
+        let state = backup.snapshot.state;
+        let domain = snapshot::read_header(identities.open(path)?, backup.bytes)?.cluster_domain;
+        let cluster_domain = Some(domain).filter(|domain| !domain.is_empty());
         let members = state.members().map(|member| (member.name.clone(), member.peer_address.clone()));
-        Ok(Self::new(&state, members.collect()))
+        Ok(Self { cluster_domain, ..Self::new(&state, members.collect()) })
     }
 
     /// Reads a data directory that [`restore_data_dir`] has filled. Returns `None` for any other.

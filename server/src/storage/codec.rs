@@ -155,7 +155,7 @@ pub fn encode_snapshot_meta(meta: &SnapshotMeta) -> wire::SnapshotMeta {
     wire::SnapshotMeta {
         last_log_id: meta.last_log_id.as_ref().map(encode_log_id),
         last_membership: Some(encode_stored_membership(&meta.last_membership)),
-        snapshot_id: String::new(),
+        ..wire::SnapshotMeta::default()
     }
 }
 

@@ -21,18 +21,31 @@ pub(crate) struct Disk {
     /// The database's reads and writes, and the probes. Snapshots are left out, because their size has no useful bound.
     pub(crate) calls: InFlight,
     free_bytes: Mutex<Option<u64>>,
+    free_inodes: Mutex<Option<u64>>,
     next_probe: AtomicU32,
 }
 
 impl Disk {
     pub(super) fn new(path: PathBuf, mark: SyncMark) -> Self {
         let free_bytes = Mutex::new(free_disk_bytes(&path).inspect_err(log_unknown_space).ok());
-        Self { path, mark, calls: InFlight::default(), free_bytes, next_probe: AtomicU32::new(1) }
+        Self {
+            path,
+            mark,
+            calls: InFlight::default(),
+            free_bytes,
+            free_inodes: Mutex::default(),
+            next_probe: AtomicU32::new(1),
+        }
     }
 
     /// Returns the free bytes at the last probe, without a call to the disk.
     pub(crate) fn free_bytes(&self) -> Option<u64> {
         *self.free_bytes.locked()
+    }
+
+    /// The same for the number of files that can still be created, if that is limited.
+    pub(crate) fn free_inodes(&self) -> Option<u64> {
+        *self.free_inodes.locked()
     }
 
     /// Measures the free space and syncs the mark. Blocks for as long as the disk does.
@@ -43,6 +56,9 @@ impl Disk {
             log_unknown_space(error);
         }
         *self.free_bytes.locked() = measured.ok();
+        // A file system without a limit, such as btrfs, reports no inodes at all.
+        let limited = self.calls.track(|| nix::sys::statvfs::statvfs(&self.path)).ok().filter(|stat| stat.files() > 0);
+        *self.free_inodes.locked() = limited.map(|stat| stat.files_available());
         let sync = || {
             if self.next_probe.fetch_add(1, Ordering::Relaxed).is_multiple_of(PROBES_PER_WRITE) {
                 self.mark.touch()?;

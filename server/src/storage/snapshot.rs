@@ -157,14 +157,27 @@ pub fn write(file: File, meta: &SnapshotMeta, state: &Snapshot) -> io::Result<Fi
 ///
 /// # Errors
 /// Returns any I/O error from `writer`.
-pub fn encode<W: io::Write>(mut writer: W, meta: &SnapshotMeta, state: &Snapshot) -> io::Result<W> {
+pub fn encode<W: io::Write>(writer: W, meta: &SnapshotMeta, state: &Snapshot) -> io::Result<W> {
+    encode_with_header(writer, &codec::encode_snapshot_meta(meta), state)
+}
+
+/// Returns the first record of a snapshot of `length` bytes, without verifying the rest.
+pub(super) fn read_header(source: impl Read, length: u64) -> io::Result<wire::SnapshotMeta> {
+    ChecksumReader::open(source, length)?.read_record()
+}
+
+pub(super) fn encode_with_header<W: io::Write>(
+    mut writer: W,
+    header: &wire::SnapshotMeta,
+    state: &Snapshot,
+) -> io::Result<W> {
     let mut hasher = Sha256::new();
     let mut put = |bytes: &[u8]| {
         hasher.update(bytes);
         writer.write_all(bytes)
     };
     put(MAGIC)?;
-    put(&codec::encode_snapshot_meta(meta).encode_length_delimited_to_vec())?;
+    put(&header.encode_length_delimited_to_vec())?;
     let mut length = Vec::new();
     for record in state.encoded_records() {
         length.clear();

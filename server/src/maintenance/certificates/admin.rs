@@ -12,6 +12,7 @@ use crate::runtime::time::now_ms;
 use fairlead_proto::internal::v1::Authority;
 use fairlead_proto::tls::{self, Credentials};
 use std::collections::BTreeSet;
+use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 /// Lifetime of the administrator certificate in `admin.yaml`.
@@ -27,7 +28,8 @@ pub(super) fn refresh(
     // A member that was just restored has no members in its state, not even itself.
     let others = state.members().map(|member| member.grpc_address.clone());
     let servers: BTreeSet<String> = others.chain([config.grpc_address.clone()]).collect();
-    let servers: Vec<String> = servers.into_iter().filter(|address| !address.is_empty()).collect();
+    let servers: Vec<String> =
+        address_behind_nat(config).into_iter().chain(servers).filter(|address| !address.is_empty()).collect();
     let path = config.data_dir.join("admin.yaml");
     let text = std::fs::read_to_string(&path).unwrap_or_default();
     let is_usable = client_certificate(&text).is_some_and(|pem| {
@@ -38,6 +40,16 @@ pub(super) fn refresh(
         fairlead_proto::fs::write_private(&path, &issue(state, authorities, &servers)?)?;
     }
     Ok(())
+}
+
+/// Returns the server's private address, if it advertises a NAT device's. Its own host may be unable to reach it there.
+fn address_behind_nat(config: &PkiConfig) -> Option<String> {
+    let is_own = |ip: IpAddr| UdpSocket::bind((ip, 0)).is_ok();
+    let advertised: SocketAddr = config.grpc_address.parse().ok()?;
+    let mut named = config.names.iter().filter_map(|name| name.parse::<IpAddr>().ok());
+    let private =
+        named.find(|ip| *ip != advertised.ip() && !ip.is_loopback() && !ip.is_unspecified() && is_own(*ip))?;
+    (!is_own(advertised.ip())).then(|| SocketAddr::new(private, advertised.port()).to_string())
 }
 
 /// Returns the certificate in a configuration from [`render_client_config`].

@@ -44,8 +44,17 @@ pub(crate) fn choose(listed: &str, saved: Option<&str>, has_database: bool) -> O
     }
     // After a fork, the flags may still describe the cluster before it.
     let is_current = listed_restore.is_none() || listed_restore == saved_restore;
-    let is_usable = is_current && (is_same_list || saved_restore.is_some());
+    // The list may also give the addresses of members that have joined since.
+    let lists_founders = saved_names.iter().all(|name| listed_names.contains(name));
+    let is_usable = is_current && (lists_founders || saved_restore.is_some());
     Some(if is_usable { saved } else { listed }.to_owned())
+}
+
+/// Returns the `listed` names that did not found the cluster, and must therefore have joined it. After a fork, the list may be
+/// that of the cluster before it, and none is returned.
+pub(crate) fn added_names<'a>(listed: &'a str, founding: &str) -> Vec<&'a str> {
+    let (founders, restore_id) = parse(founding);
+    parse(listed).0.into_iter().filter(|name| restore_id.is_none() && !founders.contains(name)).collect()
 }
 
 /// Returns an identity with its restore ID set to `restore_id`.
