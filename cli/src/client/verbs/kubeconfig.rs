@@ -55,7 +55,7 @@ pub async fn run(global: &GlobalOptions, args: &KubeconfigArgs) -> Result<(), Fa
     if target.credentials.is_some() {
         config::add_grpc_servers(&mut document, &target.servers);
     }
-    match &args.output {
+    match args.output.as_ref().filter(|path| path.as_os_str() != "-") {
         Some(path) => config::write_value(path, &document)?,
         None => print(&to_yaml_string(&document)?)?,
     }

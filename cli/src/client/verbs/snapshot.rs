@@ -17,7 +17,8 @@ use fairlead_server::storage::backup::{self, BackupInfo};
 use fairlead_server::storage::encryption::{self, Identities, Recipients};
 use serde_json::json;
 use std::fs::File;
-use std::io::{self, Write};
+use std::io::{self, IsTerminal as _, Write};
+use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 
 /// Default for `--bump-revision`.
@@ -46,7 +47,7 @@ pub enum SnapshotVerb {
 /// Flags of `snapshot save`.
 #[derive(Args, Debug)]
 pub struct SaveArgs {
-    /// File to write the snapshot to
+    /// File to write the snapshot to; - is standard output
     file: PathBuf,
     /// Save one server's local state, which may be out of date; works without a quorum
     #[arg(long)]
@@ -119,6 +120,11 @@ pub async fn run(global: &GlobalOptions, verb: SnapshotVerb) -> Result<(), Failu
 }
 
 async fn save(global: &GlobalOptions, args: &SaveArgs) -> Result<(), Failure> {
+    let recipients = Recipients::load(&args.recipient, &args.recipients_file);
+    let recipients = recipients.map_err(|error| Failure::local(error.to_string()))?;
+    if args.file.as_os_str() == "-" {
+        return save_to_stdout(global, args.stale, recipients.as_ref()).await;
+    }
     if args.file.exists() && !args.force {
         return Err(Failure::local(format!(
             "{} already exists; choose another file or pass --force to overwrite it",
@@ -128,8 +134,6 @@ async fn save(global: &GlobalOptions, args: &SaveArgs) -> Result<(), Failure> {
     if args.file.exists() && !args.file.is_file() {
         return Err(Failure::local(format!("cannot overwrite {}: not a regular file", args.file.display())));
     }
-    let recipients = Recipients::load(&args.recipient, &args.recipients_file);
-    let recipients = recipients.map_err(|error| Failure::local(error.to_string()))?;
     let Session { servers, .. } = global.session()?;
     let temp_path = args.file.with_added_extension("part");
     let new = AtomicFile::create(temp_path.clone(), 0o600).map_err(|error| write_failure(&temp_path, &error))?;
@@ -137,6 +141,18 @@ async fn save(global: &GlobalOptions, args: &SaveArgs) -> Result<(), Failure> {
     let contents = verify_snapshot(&temp_path, &identities)?;
     new.commit(&args.file).map_err(|error| write_failure(&args.file, &error))?;
     print(&format!("saved to {}\n{}", args.file.display(), render_summary(&contents)))
+}
+
+/// No copy touches the disk. The snapshot ends with a checksum, so one that was cut short cannot be restored.
+async fn save_to_stdout(global: &GlobalOptions, stale: bool, recipients: Option<&Recipients>) -> Result<(), Failure> {
+    if io::stdout().is_terminal() {
+        return Err(Failure::local(
+            "a snapshot is binary and holds the cluster's keys; redirect the output, or name a file",
+        ));
+    }
+    let name = Path::new("standard output");
+    let output = File::from(io::stdout().as_fd().try_clone_to_owned().map_err(|error| write_failure(name, &error))?);
+    download(&global.session()?.servers, stale, recipients, &output, name).await.map(drop)
 }
 
 /// Writes the snapshot to `file`, which is at `temp_path`, encrypted if there are `recipients`. Returns the identities that open it.
@@ -237,6 +253,10 @@ async fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     )
     .await;
     let revision = restored.map_err(|error| Failure::local(error.to_string()))?;
+    let saved = backup::SavedCluster::from_backup(&args.file, &identities).ok();
+    if let Some(domain) = saved.and_then(|saved| saved.cluster_domain).filter(|domain| domain != "cluster.local") {
+        eprintln!("Warning: start the servers with --cluster-domain {domain}, which this cluster had");
+    }
     print(&format!(
         "restored {} as member {name} of a new cluster, whose history starts above revision {revision}\nrestore every other initial \
              member from the same file, then start each with the --name and --initial-cluster that it was \
