@@ -248,7 +248,9 @@ echo "package.sh: purged"
 expect "the optional units are enabled" inside systemctl enable fairlead-podman.socket fairlead-address-hook.service
 sh_in 'echo TOKEN=example > /etc/default/fairlead-address-hook'
 refuse "a unit has failed" inside systemd-run --wait --unit=fairlead-broken false
+sh_in 'install -D -o fairlead /dev/null /var/lib/fairlead/backups/kept.snapshot'
 expect "it is purged" inside dpkg -P fairlead
+expect "only the backups are kept, for root" sh_in 'cd /var/lib && [ -O fairlead/backups/kept.snapshot ] && rm -r fairlead/backups && rmdir fairlead'
 expect "no user is left" sh_in '! getent passwd fairlead && ! getent passwd fairlead-agent && ! getent group fairlead && ! getent group fairlead-agent'
 expect "no file is left" sh_in 'left=$(find / -xdev -iname "*fairlead*" -not -path "/proc/*" -not -path "/sys/*" -not -path "/root/.cache/*"; find / -xdev \( -nouser -o -nogroup \) -not -path "/proc/*"); echo "$left"; [ -z "$left" ]'
 expect "no unit is left" sh_in '[ -z "$(systemctl list-units --all --no-legend "fairlead*")" ]'
