@@ -8,7 +8,7 @@
 
 # Every sequence has a restore as well.
 events_per_seed=4
-read -ra events <<< "${EVENTS:-reboot renewal new_address upgrade role_change restore_in_place}"
+read -ra events <<< "${EVENTS:-reboot renewal new_address upgrade role_change restore_in_place shutdown_all move_all clone commands}"
 declare -A roles
 seed=0 draws=0 drawn="" leases=0
 
@@ -92,7 +92,7 @@ build_packages() {
 
 # Leaves a host with nothing but the package. The settings shorten the waits for a backup and for a lost node's lease.
 reinstall() {
-  on "$1" 'dpkg --purge fairlead && ! nft list tables | grep fairlead && dpkg --install /root/current.deb
+  on "$1" 'dpkg --purge fairlead && rm -rf /var/lib/fairlead && ! nft list tables | grep fairlead && dpkg --install /root/current.deb
     echo FAIRLEAD_BACKUP_EVERY=10s > /etc/default/fairlead-server
     printf "FAIRLEAD_RENEW_SECONDS=2\nFAIRLEAD_GRACE_SECONDS=10\n" > /etc/default/fairlead-agent' > "$run/reinstall-$1.log" 2>&1 ||
     { cat "$run/reinstall-$1.log"; return 1; }
@@ -163,6 +163,103 @@ event_reboot() {
   boot_with_client "$1"
 }
 
+# Sets `order` to all hosts, in an order of this seed.
+draw_order() {
+  draw "1 2 3" "1 3 2" "2 1 3" "2 3 1" "3 1 2" "3 2 1"
+  order=flh${drawn// / flh}
+}
+
+reaches_own_service() { on "$1" "curl -sSf -m 2 http://only-$1/" > "$run/section.log" 2>&1; }
+
+event_shutdown_all() {
+  local host order
+  draw_order
+  step "seed $seed: clean shutdowns of $order"
+  for host in $order; do $hosts shutdown "$host"; done
+  draw_order
+  for host in $order; do
+    $hosts boot "$host"
+    settles 15 "$host does not reach its own Service" reaches_own_service "$host"
+  done
+}
+
+# Each host alternates between two addresses.
+other_address() {
+  local address
+  address=$($hosts address "$1")
+  if [ "${address##*.}" -lt 20 ]; then echo "10.77.0.2${1#flh}"; else echo "10.77.0.1${1#flh}"; fi
+}
+
+event_move_all() {
+  local host pid pids=() servers
+  step "seed $seed: all hosts boot with new addresses"
+  for host in $three; do
+    $hosts cut "$host"
+    $hosts dhcp "$host" "$(other_address "$host")"
+  done
+  offer_name_server
+  for host in $three; do $hosts boot "$host"; done
+  servers=$(for host in $(hosts_with_role server); do echo "$($hosts address "$host"):7400"; done | paste -sd ,)
+  for host in $(hosts_with_role server); do
+    on "$host" "fairlead join --address auto --server $servers" > "$run/move-$host.log" 2>&1 &
+    pids+=($!)
+  done
+  for pid in "${pids[@]}"; do wait "$pid" || { cat "$run"/move-*.log; fail "a server does not move"; }; done
+  for host in $(hosts_with_role agent); do succeeds "$host" "fairlead join --server $servers"; done
+}
+
+# The disk boots with another machine ID. The DHCP server needs the host's MAC address, so the saved one changes instead.
+event_clone() {
+  step "seed $seed: the disk of the ${roles[$1]} $1 boots on another machine"
+  succeeds "$1" "sed -i s/$($hosts mac "$1")/02:00:00:00:00:01/ /var/lib/fairlead/agent/machine.json
+    tr -d - < /proc/sys/kernel/random/uuid > /etc/machine-id"
+  $hosts cut "$1"
+  $hosts boot "$1"
+  within 30 "the agent does not refuse" on "$1" 'journalctl -q -b -u fairlead-agent | grep -q "comes from another machine"'
+  succeeds "$1" '! fairlead join'
+  draw moved clone
+  if [ "$drawn" = moved ] || [ "${roles[$1]}" = server ]; then
+    succeeds "$1" 'fairlead join --moved'
+    return
+  fi
+  succeeds "$1" 'fairlead leave'
+  # The original's node must still exist.
+  succeeds "$(first_server)" "fairlead delete node $1"
+  join_as "$1" agent
+  expose_hello "$1"
+}
+
+# Prints the files of a host, its running daemons and the cluster's objects.
+configuration_of() {
+  on "$1" 'find /etc/fairlead /etc/resolv.conf /etc/systemd/resolved.conf.d -type f -exec md5sum {} + 2> /dev/null | sort
+    systemctl show -p MainPID fairlead-agent fairlead-server'
+  on "$(first_server)" "fairlead get services,pods,nodes -A \
+    -o 'jsonpath={range .items[*]}{.metadata.uid} {.metadata.deletionTimestamp} {.spec}{\"\\n\"}{end}'"
+}
+
+event_commands() {
+  local command commands=(
+    'fairlead join' 'fairlead dns install' 'fairlead dns refresh' 'fairlead version'
+    'fairlead expose unit hello --port 80 --target-port 8000'
+    '! fairlead join --address 10.77.0.99' '! fairlead join --name other' '! fairlead join --server 127.0.0.1:9'
+    '! fairlead init --service-cidr 10.200.0.0/16' '! fairlead init --restore /etc/hostname'
+    '! fairlead dns install --cluster-domain other.example' '! fairlead expose unit helo --port 80'
+    '! fairlead expose unit hello --port 80 --target-port 80000' '! fairlead network create docker'
+  )
+  [ "${roles[$1]}" = agent ] || commands+=("! fairlead drain node $1" "! fairlead drain pod hello-$1 helo-$1"
+    'fairlead snapshot save - | cat > /root/piped && fairlead snapshot status /root/piped && test ! -e -')
+  step "seed $seed: repeated and mistaken commands on the ${roles[$1]} $1"
+  # Earlier events may have left these something to do.
+  succeeds "$1" 'fairlead join && fairlead dns install'
+  expect_working_cluster
+  configuration_of "$1" > "$run/configuration"
+  for command in "${commands[@]}"; do
+    succeeds "$1" "$command"
+    configuration_of "$1" | diff "$run/configuration" - || fail "\`$command\` has changed something"
+    reaches_everything "$1" || fail "a client fails after \`$command\`"
+  done
+}
+
 event_renewal() {
   local host
   step "seed $seed: leases with another name server"
@@ -176,9 +273,7 @@ event_renewal() {
 
 event_new_address() {
   local host=$1 address remedy node
-  address=$($hosts address "$host")
-  # Each host alternates between two addresses.
-  if [ "${address##*.}" -lt 20 ]; then address=10.77.0.2${host#flh}; else address=10.77.0.1${host#flh}; fi
+  address=$(other_address "$host")
   step "seed $seed: the ${roles[$host]} $host boots with the address $address"
   $hosts shutdown "$host"
   $hosts dhcp "$host" "$address"

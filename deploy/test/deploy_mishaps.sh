@@ -164,11 +164,44 @@ mishap_ipv6() {
   held "hosts join, serve by name and leave"
 }
 
+mishap_trial() {
+  step "a backup is tested beside its running cluster"
+  succeeds flh1 'fairlead init --cluster-domain site.example && fairlead expose port 8080 --name web --port 80'
+  on flh1 fairlead snapshot save - | on flh2 'cat > /tmp/backup'
+  refuses flh2 'fairlead init --restore /tmp/backup' "still running on flh1" --trial
+  succeeds flh2 'fairlead init --restore /tmp/backup --trial && fairlead get service web &&
+    grep site.example /etc/fairlead/server.toml && ! nft list tables | grep fairlead'
+  ready_nodes_are flh1 flh1 || fail "the trial has joined the running cluster"
+  succeeds flh2 'rm /tmp/backup'
+  leaves flh2 --force
+  leaves flh1 --force
+  held "the trial has the objects and the domain, and programs nothing"
+}
+
+mishap_nat() {
+  local flag rule='OUTPUT -d 203.0.113.7 -j DNAT --to-destination 10.77.0.11'
+  step "a server behind NAT"
+  refuses flh1 'fairlead init --address 203.0.113.7' --behind-nat
+  succeeds flh2 "iptables -t nat -A $rule"
+  # At the second attempt, the host reaches itself at the public address.
+  for flag in --behind-nat ""; do
+    succeeds flh1 "fairlead init --address 203.0.113.7 $flag && fairlead init --address 203.0.113.7"
+    read_tokens
+    succeeds flh2 "fairlead join $node_token && grep 203.0.113.7 /etc/fairlead/agent.toml"
+    succeeds flh1 'fairlead expose port 8080 --name web --port 80'
+    succeeds flh2 'curl -sSf -m 5 http://web/ && fairlead leave'
+    succeeds flh1 "fairlead leave --force && iptables -t nat -A $rule"
+  done
+  succeeds flh1 'nft delete table ip nat'
+  succeeds flh2 'nft delete table ip nat'
+  held "hosts join it at its public address"
+}
+
 phase_mishaps() {
   local mishap
   provide flh1 lone
   provide flh2 package
   provide flh3 linked
-  for mishap in environment leader server_off wipe power disk rotation ipv6; do "mishap_$mishap"; done
+  for mishap in ${MISHAPS:-environment leader server_off wipe power disk rotation ipv6 trial nat}; do "mishap_$mishap"; done
   withdraw flh1 flh2 flh3
 }

@@ -9,7 +9,7 @@ use crate::options::GlobalOptions;
 use crate::options::LogFormat;
 use crate::options::host_name;
 use crate::options::settings;
-use crate::system::notify;
+use crate::system::{machine, notify};
 use crate::telemetry;
 use crate::telemetry::Settings;
 use anyhow::Context as _;
@@ -291,6 +291,11 @@ pub async fn main(global: &GlobalOptions, args: AgentArgs) -> anyhow::Result<()>
     let metrics_port = bind_metrics(listen_metrics).await;
     let metrics = metrics_port.as_ref().map(ListenSocket::local_addr).transpose()?.or(listen_metrics);
     let config = Config { security, metrics, opened: Some(ready.clone()), ..build_config(global, args, file)? };
+    // A clone would take the node over as soon as the original is down.
+    anyhow::ensure!(!machine::is_another(&config.state_dir), machine::ADVICE);
+    if let Err(error) = machine::claim(&config.state_dir) {
+        tracing::warn!(%error, "cannot record this machine in the state directory, so a clone would go unnoticed");
+    }
     stop_agent_on_signal(&options.stop)?;
     // The agent cancels it once it has handed its traffic over.
     let cancel = CancellationToken::new();

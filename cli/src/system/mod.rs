@@ -3,6 +3,7 @@
 pub mod command;
 pub mod files;
 pub mod lock;
+pub mod machine;
 pub mod notify;
 pub mod systemd;
 

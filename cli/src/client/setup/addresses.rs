@@ -1,12 +1,13 @@
 //! Chooses this host's address and a Service range.
 
+use super::layout::GRPC_PORT;
 use super::plan::AddressChoice;
 use anyhow::Context as _;
 use fairlead_agent::kernel::linux::RouteSocket;
 use fairlead_server::machine::ranges::Cidrs;
 use ipnet::IpNet;
 use nix::net::if_::InterfaceFlags;
-use std::net::IpAddr;
+use std::net::{IpAddr, TcpListener, TcpStream};
 
 /// The Service ranges that `init` tries, in order. 10.240.0.0/12 is left for pod networks.
 const IPV4_RANGES: [&str; 11] = [
@@ -109,6 +110,31 @@ pub fn choose_second(
     let candidates =
         all.iter().filter(|address| is_needed && address.is_candidate && address.interface == first.interface);
     Ok(candidates.map(|address| address.ip).find(|ip| is_other_family(*ip)))
+}
+
+/// Returns the address that `--address` names, if it is that of a NAT device in front of this host.
+///
+/// A connection from this host tells such an address from a typo. Not every device sends that back, so the user can also
+/// have `declared` it.
+pub fn public(all: &[HostAddress], flag: Option<&str>, declared: bool) -> anyhow::Result<Option<IpAddr>> {
+    let is_foreign = |ip: &IpAddr| !ip.is_loopback() && !ip.is_unspecified();
+    let Some(ip) = flag.and_then(|text| text.parse().ok()).filter(is_foreign) else { return Ok(None) };
+    let Err(error) = find(all, ip) else { return Ok(None) };
+    anyhow::ensure!(
+        declared || leads_here(ip).unwrap_or(false),
+        "{error}\nIf a router forwards it to this host, pass --behind-nat."
+    );
+    Ok(Some(ip))
+}
+
+fn leads_here(ip: IpAddr) -> std::io::Result<bool> {
+    const TIME_LIMIT: std::time::Duration = std::time::Duration::from_secs(2);
+    let listener = TcpListener::bind((if ip.is_ipv4() { "0.0.0.0" } else { "::" }, GRPC_PORT))?;
+    let _connection = TcpStream::connect_timeout(&(ip, GRPC_PORT).into(), TIME_LIMIT)?;
+    let (sender, accepted) = std::sync::mpsc::channel();
+    // If another machine has answered, the thread ends with the command's refusal.
+    std::thread::spawn(move || sender.send(listener.accept().is_ok()));
+    Ok(accepted.recv_timeout(TIME_LIMIT).unwrap_or(false))
 }
 
 fn find(all: &[HostAddress], ip: IpAddr) -> anyhow::Result<&HostAddress> {

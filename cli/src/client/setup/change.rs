@@ -7,7 +7,7 @@ use super::hosts_client::{OwnIdentity, known_servers};
 use super::install::{Installation, has_joined};
 use super::installed::Installed;
 use super::join::{self, NEW_TOKEN_ADVICE, OTHER_CLUSTER};
-use super::layout::SERVER;
+use super::layout::{PEER_PORT, SERVER};
 use super::plan::{AddressChoice, Plan, ServerPlan};
 use super::preflight::{self, Purpose};
 use super::record::Record;
@@ -15,6 +15,7 @@ use super::restore::Restore;
 use super::{HostArgs, firewall, membership, program};
 use crate::options::join_token::AddressedToken;
 use crate::options::{GlobalOptions, read_small_file};
+use crate::system::machine;
 use crate::system::systemd::Unit;
 use anyhow::Context as _;
 use fairlead_agent::sync::merge_servers;
@@ -30,11 +31,13 @@ pub(super) struct Request<'a> {
     pub token: Option<&'a AddressedToken>,
     /// The value of `--server`.
     pub servers: Vec<String>,
+    /// Whether this machine replaces the one from which its disk comes.
+    pub is_moved: bool,
 }
 
 impl<'a> Request<'a> {
     pub fn new(host: &'a HostArgs) -> Self {
-        Self { host, is_server: None, token: None, servers: Vec::new() }
+        Self { host, is_server: None, token: None, servers: Vec::new(), is_moved: false }
     }
 
     /// Returns the servers that the command names.
@@ -52,10 +55,29 @@ pub(super) async fn run(
     current: Plan,
 ) -> anyhow::Result<Option<Plan>> {
     let installed = Installed::read()?;
+    let is_other_machine = machine::is_another(&installed.agent.data_dir());
+    anyhow::ensure!(request.is_moved || !is_other_machine, machine::ADVICE);
     let servers = merge_servers(request.named_servers(), &known_servers(&installed));
     let mut plan = current.clone();
     let address = choose_address(&mut plan, request.host, &addresses::read()?, &servers)?;
-    let contact = contact_cluster(request, &installed, &plan, &servers).await?;
+    let has_moved = record.replaced.iter().chain([&current]).any(|earlier| earlier.address != plan.address);
+    let contact = match plan.server.as_mut().filter(|_| has_moved && request.token.is_none()) {
+        // The others may have moved too. They then serve nobody until this server has found them.
+        Some(server) if !request.servers.is_empty() => {
+            server.peer_hints = request.servers.iter().map(|address| peer_address_of(address)).collect();
+            Contact { is_elsewhere: true, ..Contact::default() }
+        }
+        _ => contact_cluster(request, &installed, &plan, &servers).await?,
+    };
+    if has_moved
+        && plan.server.is_some()
+        && request.servers.is_empty()
+        && describe_as_node(&installed, &servers).await.is_err()
+    {
+        eprintln!(
+            "warning: no server responds; if other servers have moved too, add --server with their new addresses"
+        );
+    }
 
     let is_server = request.is_server.unwrap_or(current.server.is_some());
     let joins_as_server = is_server && prepare_server(request, &mut plan, &servers).await?;
@@ -81,7 +103,10 @@ pub(super) async fn run(
     };
     let has_work =
         joins_as_server || contact.needs_certificate || !openings.is_empty() || program::is_outdated(&record);
-    if plan == current && record.replaced.is_empty() && !has_work {
+    if is_other_machine && !request.host.dry_run {
+        machine::forget(&installed.agent.data_dir())?;
+    }
+    if plan == current && record.replaced.is_empty() && !has_work && !is_other_machine {
         return confirm_membership(&installed).await.map(|()| None);
     }
     program::require_same_build(program::in_use(&record))?;
@@ -98,6 +123,11 @@ pub(super) async fn run(
     };
     installation.run(record).await?;
     Ok(Some(plan))
+}
+
+fn peer_address_of(grpc_address: &str) -> String {
+    let host = grpc_address.rsplit_once(':').map_or(grpc_address, |(host, _)| host);
+    format!("{host}:{PEER_PORT}")
 }
 
 /// Makes this host the only server of its cluster, with the data of a backup. Returns what that backup holds.
@@ -143,6 +173,10 @@ pub(super) async fn restore(
     record.replaced.push(current);
     record.plan = Some(plan.clone());
     record.restore = Some(backup);
+    if !args.dry_run {
+        // No server is running, so a host that was restored onto another machine takes nothing over.
+        machine::forget(&installed.agent.data_dir())?;
+    }
     let installation =
         Installation { may_undo: false, replaces_server: !is_resumed, ..Installation::new(global, args, &plan) };
     installation.run(record).await?;
@@ -159,8 +193,9 @@ fn choose_address(
     let source = if plan.is_first() { None } else { addresses::source_towards(servers) };
     let automatic = || addresses::choose(all, None, source);
     let kept = all.iter().find(|address| address.ip == plan.address).cloned();
-    let (choice, flag) = addresses::interpret(args.address.as_deref());
-    let (choice, address) = match (args.address.is_some(), plan.address_choice, kept) {
+    let given = args.address.as_deref().filter(|flag| !plan.is_public_address(flag));
+    let (choice, flag) = addresses::interpret(given);
+    let (choice, address) = match (given.is_some(), plan.address_choice, kept) {
         (true, ..) => (choice, addresses::choose(all, flag, source)?),
         // Version 0.3.0 did not record the choice. An address that it would not have chosen was the user's.
         (_, AddressChoice::Unknown, Some(kept)) if automatic().is_ok_and(|chosen| chosen == kept) => (choice, kept),
@@ -179,7 +214,7 @@ fn choose_address(
             (AddressChoice::Automatic, on_interface.or_else(|_| automatic())?)
         }
     };
-    if args.address.is_some() || choice != AddressChoice::Fixed {
+    if given.is_some() || choice != AddressChoice::Fixed {
         plan.second_address = addresses::choose_second(all, flag, &address, plan.service_cidr.parse()?)?;
     }
     if address.ip != plan.address {

@@ -32,7 +32,7 @@ pub struct InitArgs {
     /// if that overlaps a network of this host]
     #[arg(long, value_name = "CIDR[,CIDR]")]
     service_cidr: Option<Cidrs>,
-    /// DNS zone of the cluster [default: cluster.local]
+    /// DNS zone of the cluster [default: the backup's, or cluster.local]
     #[arg(long, value_name = "DOMAIN")]
     cluster_domain: Option<String>,
     /// Range of NodePorts; it cannot be changed later [default: 30000-32767]
@@ -45,13 +45,18 @@ pub struct InitArgs {
     /// range that this host does not use]
     #[arg(long, value_name = "CIDR[,CIDR]")]
     pod_network_cidr: Option<Cidrs>,
-    /// Start the cluster from this backup, with this host as its only server; a host that has not joined also needs the
-    /// --cluster-domain that the cluster had
+    /// Start the cluster from this backup, with this host as its only server
     #[arg(long, value_name = "FILE", conflicts_with_all = ["service_cidr", "node_port_range", "pod_network", "pod_network_cidr"])]
     restore: Option<PathBuf>,
     /// File with the age private key that opens an encrypted backup; can be repeated
     #[arg(long, value_name = "FILE", requires = "restore")]
     identity: Vec<PathBuf>,
+    /// Only test the backup, on a spare host: serve its objects, but program no rules and announce no addresses
+    #[arg(long, requires = "restore")]
+    trial: bool,
+    /// Accept an --address that belongs to a NAT device in front of this host, even if this host cannot reach itself there
+    #[arg(long, requires = "address")]
+    behind_nat: bool,
     /// How long the printed join commands work; 0 means forever
     #[arg(long, default_value = "2h", value_name = "DURATION", value_parser = parse_timeout)]
     token_ttl: Duration,
@@ -67,6 +72,10 @@ pub async fn run(global: &GlobalOptions, args: &InitArgs) -> anyhow::Result<()> 
     let restore = args.restore.as_deref().map(|file| Restore::new(file, &args.identity)).transpose()?;
     match (earlier, restore) {
         (Some((record, plan)), Some(backup)) if record.phase == Phase::Complete => {
+            anyhow::ensure!(
+                !args.trial && !plan.is_trial(),
+                "a trial needs a host of its own, so nothing was changed; use a spare host, or run `fairlead leave` first"
+            );
             require_unchanged("--cluster-domain", args.cluster_domain.as_deref(), &plan.cluster_domain)?;
             saved = Some(change::restore(global, &args.host, backup, record, plan).await?);
         }
@@ -86,6 +95,9 @@ pub async fn run(global: &GlobalOptions, args: &InitArgs) -> anyhow::Result<()> 
         (None, restore) => {
             let restored = restore::find_restored()?;
             saved = restore.as_ref().map(Restore::read).transpose()?;
+            if let Some(saved) = saved.as_ref().filter(|_| !args.trial) {
+                restore::require_cluster_down(saved).await?;
+            }
             let (mut record, plan) = examine_host(args, saved.as_ref(), restored.as_ref())?;
             record.restore = restore;
             // Undoing would delete the data that was there before.
@@ -95,6 +107,10 @@ pub async fn run(global: &GlobalOptions, args: &InitArgs) -> anyhow::Result<()> 
     }
     if args.host.dry_run {
         println!("Nothing was changed.");
+        return Ok(());
+    }
+    if Record::load()?.and_then(|record| record.plan).is_some_and(|plan| plan.is_trial()) {
+        println!("\nThe backup works; see `fairlead get services -A`. End the trial with `fairlead leave --force`.");
         return Ok(());
     }
     print_join_commands(global, args.token_ttl).await?;
@@ -110,7 +126,7 @@ fn describe_return(saved: &SavedCluster, plan: &Plan) -> String {
     let nodes = if saved.members.iter().any(|(_, address)| *address == plan.peer_address()) {
         "Nodes that are running return by themselves.".to_owned()
     } else {
-        let server = SocketAddr::new(plan.address, GRPC_PORT);
+        let server = SocketAddr::new(plan.public_address().unwrap_or(plan.address), GRPC_PORT);
         format!(
             "The other nodes do not know this server's address. On each, run:\n\n  fairlead join --server {server}\n"
         )
@@ -155,13 +171,17 @@ fn examine_host(
     saved: Option<&SavedCluster>,
     restored: Option<&SavedCluster>,
 ) -> anyhow::Result<(Record, Plan)> {
-    let domain = args.cluster_domain.as_deref().unwrap_or(DEFAULT_DOMAIN);
+    let saved_domain = saved.and_then(|cluster| cluster.cluster_domain.as_deref());
+    let domain = args.cluster_domain.as_deref().or(saved_domain).unwrap_or(DEFAULT_DOMAIN);
     anyhow::ensure!(is_dns1123_subdomain(domain), "--cluster-domain: {domain:?} is not a lowercase DNS domain");
     args.node_port_range.as_deref().map(settings::parse_node_port_range).transpose()?;
     println!("==> Checking this host");
     let program = program::choose()?;
     let (all, (address_choice, flag)) = (addresses::read()?, addresses::interpret(args.host.address.as_deref()));
-    let address = addresses::choose(&all, flag, None)?;
+    let public_address = addresses::public(&all, flag, args.behind_nat)?;
+    let flag = flag.filter(|_| public_address.is_none());
+    let source = public_address.and_then(|ip| addresses::source_towards(&[SocketAddr::new(ip, GRPC_PORT).to_string()]));
+    let address = addresses::choose(&all, flag, source)?;
     let (ranges, purpose) = match (saved.or(restored), args.service_cidr) {
         (Some(cluster), given) => {
             let given = given.map(|cidrs| cidrs.to_string());
@@ -179,7 +199,12 @@ fn examine_host(
         interface: address.interface.clone(),
         address_choice,
         second_address: addresses::choose_second(&all, flag, &address, ranges)?,
-        server: Some(ServerPlan { node_port_range: args.node_port_range.clone(), ..server }),
+        server: Some(ServerPlan {
+            node_port_range: args.node_port_range.clone(),
+            public_address,
+            is_trial: args.trial,
+            ..server
+        }),
         other_servers: Vec::new(),
         ca_sha256: String::new(),
         cluster_domain: domain.to_owned(),

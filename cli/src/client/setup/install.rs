@@ -137,7 +137,7 @@ impl<'a> Installation<'a> {
             cluster = Some(self.start_agent(record, has_new_units).await?);
         }
         // Later on, `dns install` and `dns uninstall` change whether the host has this.
-        let wants_dns = !self.args.no_dns && (is_new_host || crate::host_dns::is_installed());
+        let wants_dns = !self.args.no_dns && !plan.is_trial() && (is_new_host || crate::host_dns::is_installed());
         if wants_dns
             && steps.begin("Setting up the host's resolver")
             && let Some(cluster) = &cluster

@@ -44,6 +44,9 @@ pub struct JoinArgs {
     /// [default: agent]
     #[arg(long, value_enum)]
     role: Option<JoinRole>,
+    /// Confirm that this host's disk was moved or restored to another machine, and that the original is gone
+    #[arg(long)]
+    moved: bool,
     #[command(flatten)]
     host: HostArgs,
 }
@@ -57,7 +60,13 @@ pub async fn run(global: &GlobalOptions, args: &JoinArgs) -> anyhow::Result<()> 
     let _lock = preflight::lock_host(args.host.dry_run)?;
     let plan = match preflight::earlier_set_up(&args.host, false)? {
         Some((record, plan)) if record.phase == Phase::Complete => {
-            let request = change::Request { is_server: role, token: given.as_ref(), servers, host: &args.host };
+            let request = change::Request {
+                is_server: role,
+                token: given.as_ref(),
+                servers,
+                host: &args.host,
+                is_moved: args.moved,
+            };
             let Some(plan) = change::run(global, &request, record, plan).await? else { return Ok(()) };
             plan
         }

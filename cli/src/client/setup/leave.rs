@@ -42,7 +42,16 @@ pub async fn run(args: &LeaveArgs) -> anyhow::Result<()> {
         println!("This host is not part of a cluster; nothing was changed.");
         return Ok(());
     }
-    leave(record.unwrap_or_default(), &installed, Steps { dry_run: args.dry_run }, args.force).await?;
+    let mut record = record.unwrap_or_default();
+    if crate::system::machine::is_another(&installed.agent.data_dir()) {
+        anyhow::ensure!(
+            args.force || !installed.server.has_data(),
+            "this disk comes from another machine, and has a server's data; if the original still has it too, pass --force"
+        );
+        println!("This disk comes from another machine, which keeps its place in the cluster.");
+        record.phase = Phase::Left;
+    }
+    leave(record, &installed, Steps { dry_run: args.dry_run }, args.force).await?;
     println!("{}", if args.dry_run { "Nothing was changed." } else { "This host has left the cluster." });
     Ok(())
 }

@@ -54,6 +54,15 @@ pub struct ServerPlan {
     /// The peer address with which the first server has created the cluster, if it has moved since. It is part of the
     /// cluster's identity.
     pub founding_address: Option<String>,
+    /// The peer addresses of other servers that have moved together with this one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub peer_hints: Vec<String>,
+    /// The address of a NAT device at which the other hosts reach this server.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub public_address: Option<IpAddr>,
+    /// Whether the cluster only tests a backup, and must leave the network alone.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_trial: bool,
 }
 
 impl ServerPlan {
@@ -80,7 +89,20 @@ impl Plan {
     }
 
     pub fn peer_address(&self) -> String {
-        self.socket(PEER_PORT)
+        SocketAddr::new(self.public_address().unwrap_or(self.address), PEER_PORT).to_string()
+    }
+
+    pub fn public_address(&self) -> Option<IpAddr> {
+        self.server.as_ref()?.public_address
+    }
+
+    /// Returns whether a value of `--address` is the public address that the host has been set up with.
+    pub fn is_public_address(&self, flag: &str) -> bool {
+        self.public_address().is_some_and(|public| flag.parse() == Ok(public))
+    }
+
+    pub fn is_trial(&self) -> bool {
+        self.server.as_ref().is_some_and(|server| server.is_trial)
     }
 
     /// Returns the server's settings, of which a host that is only a node has none.
@@ -120,8 +142,13 @@ impl Plan {
         ]);
         settings.extend(server.node_port_range.as_deref().map(|range| ("node-port-range", range.into())));
         settings.extend(self.followed_interface().map(|name| ("advertise-interface", name.into())));
-        if !server.tls_names.is_empty() {
-            settings.push(("tls-names", server.tls_names.clone().into()));
+        let mut tls_names = server.tls_names.clone();
+        // The certificate names the advertised address by itself, but this host's agent uses the private one.
+        tls_names.extend(server.public_address.map(|_| self.address.to_string()));
+        for (key, values) in [("tls-names", tls_names), ("peer-hints", server.peer_hints.clone())] {
+            if !values.is_empty() {
+                settings.push((key, values.into()));
+            }
         }
         if server.has_backups {
             settings.push(("backup-dir", BACKUP_DIR.into()));
@@ -139,6 +166,7 @@ impl Plan {
         let mut settings = vec![("server", servers.into()), ("node-name", self.name.as_str().into())];
         settings.extend(self.node_ip_setting().map(|value| ("node-ip", value.into())));
         settings.extend(self.followed_interface().map(|name| ("node-interface", name.into())));
+        settings.extend(self.is_trial().then(|| ("mode", "dry-run".into())));
         settings.push(("token-file", AGENT.token_file.into()));
         settings
     }

@@ -73,7 +73,9 @@ pub(super) fn earlier_set_up(args: &HostArgs, may_be_restored: bool) -> anyhow::
     let Some(plan) = plan else { anyhow::bail!("an earlier `fairlead leave` did not finish; run it again first") };
     require_unchanged("--name", args.name.as_deref(), &plan.name)?;
     // An unfinished set-up has to be completed or undone first.
-    if let (Phase::Installing, (_, Some(flag))) = (record.phase, addresses::interpret(args.address.as_deref())) {
+    if let (Phase::Installing, (_, Some(flag))) = (record.phase, addresses::interpret(args.address.as_deref()))
+        && !plan.is_public_address(flag)
+    {
         let address = addresses::choose(&addresses::read()?, Some(flag), Some(plan.address))?;
         require_unchanged("--address", Some(&address.ip.to_string()), &plan.address.to_string())?;
     }

@@ -6,8 +6,12 @@ use crate::client::verbs::snapshot::DEFAULT_REVISION_BUMP;
 use anyhow::Context as _;
 use fairlead_server::storage::backup::{self, SavedCluster};
 use fairlead_server::storage::encryption::Identities;
+use futures::future::join_all;
 use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A backup file, and the files with the keys that open it.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -40,6 +44,23 @@ impl Restore {
             .await?;
         Ok(())
     }
+}
+
+/// Fails if most servers of a backup's cluster are running. A second cluster would announce the same addresses.
+pub async fn require_cluster_down(saved: &SavedCluster) -> anyhow::Result<()> {
+    let responds = async |(name, address): &(String, String)| {
+        let connection = tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::TcpStream::connect(address.as_str())).await;
+        matches!(connection, Ok(Ok(_))).then(|| name.clone())
+    };
+    let running: Vec<String> = join_all(saved.members.iter().map(responds)).await.into_iter().flatten().collect();
+    anyhow::ensure!(
+        running.len() * 2 <= saved.members.len(),
+        "the backup's cluster is still running on {}, so nothing was changed; to test the backup beside it, pass --trial; to \
+         replace it, first run `systemctl stop {}` on its servers",
+        running.join(", "),
+        SERVER.unit
+    );
+    Ok(())
 }
 
 /// Returns the cluster that `snapshot restore` has put into the server's data directory, if no server has run there.
