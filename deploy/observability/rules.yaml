@@ -16,7 +16,7 @@ groups:
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: Prometheus is not scraping {{ $value }} member(s) of cluster {{ $labels.job }}.
+      summary: Prometheus is not scraping {{ $value }} member{{ if ne $value 1.0 }}s{{ end }} of cluster {{ $labels.job }}.
       description: Find them with `fairlead member list`. Restart them, or run `fairlead member remove NAME` if they are permanently gone.
       runbook: deploy/observability/README.md#fairleadserversmissing
   - alert: FairleadNoServers
@@ -34,7 +34,7 @@ groups:
     for: 2m
     labels: {severity: critical}
     annotations:
-      summary: Cluster {{ $labels.job }} has only {{ $value }} voter(s) up, so its quorum is at risk or lost.
+      summary: Cluster {{ $labels.job }} has only {{ $value }} voter{{ if ne $value 1.0 }}s{{ end }} up, so its quorum is at risk or lost.
       description: Bring the missing servers back. Do not restart, upgrade or remove any other server until then.
       runbook: deploy/observability/README.md#fairleadquorumatrisk
   - alert: FairleadNoLeader
@@ -284,7 +284,7 @@ groups:
     expr: increase(fairlead_api_refused_connections_total[5m]) > 0
     labels: {severity: warning}
     annotations:
-      summary: Server {{ $labels.node }} rejected {{ $value | humanize }} connection(s) in 5 minutes.
+      summary: Server {{ $labels.node }} rejected {{ $value | humanize }} connection{{ if ne $value 1.0 }}s{{ end }} in 5 minutes.
       description: The server has reached its connection limit. Find the clients that hold the connections.
       runbook: deploy/observability/README.md#fairleadconnectionsrefused
   - alert: FairleadCallsRefused
@@ -299,7 +299,7 @@ groups:
     expr: increase(fairlead_api_audit_errors_total[15m]) > 0
     labels: {severity: critical}
     annotations:
-      summary: Server {{ $labels.node }} failed to write {{ $value | humanize }} audit log record(s) in 15 minutes.
+      summary: Server {{ $labels.node }} failed to write {{ $value | humanize }} audit log record{{ if ne $value 1.0 }}s{{ end }} in 15 minutes.
       description: Check for a full disk, and check that the server has permission to write the audit log.
       runbook: deploy/observability/README.md#fairleadauditlogfails
   - alert: FairleadWatchesExpire
@@ -341,7 +341,7 @@ groups:
     for: 5m
     labels: {severity: warning}
     annotations:
-      summary: The leases of {{ $value }} node(s) in cluster {{ $labels.job }} have expired.
+      summary: The leases of {{ $value }} node{{ if ne $value 1.0 }}s{{ end }} in cluster {{ $labels.job }} have expired.
       description: Their pods were removed from the endpoints. Find the nodes with `fairlead get nodes`, and restore or delete them.
       runbook: deploy/observability/README.md#fairleadnodeslost
   - alert: FairleadNodesFrozen
@@ -413,13 +413,17 @@ groups:
       runbook: deploy/observability/README.md#fairleadconntrackslow
 - name: fairlead-services
   rules:
-  # A server without a leader may have an outdated state. A Service that has had no backends for an hour counts as unused.
+  # A server without a leader may have an outdated state. A Service that never had backends counts as unused. Once the alert
+  # fires, it keeps itself going.
   - alert: FairleadServiceWithoutEndpoints
     expr: >-
       max by (job, namespace, service) (
         fairlead_service_endpoints{state="ready"} and on (job, node) fairlead_raft_has_leader == 1
       ) == 0
-      and on (job, namespace, service) max_over_time(fairlead_service_endpoints[1h]) > 0
+      and on (job, namespace, service) (
+        max_over_time(fairlead_service_endpoints[1h]) > 0
+        or max_over_time(ALERTS{alertname="FairleadServiceWithoutEndpoints", alertstate="firing"}[1h])
+      )
     for: 3m
     labels: {severity: critical}
     annotations:
@@ -525,24 +529,25 @@ groups:
       description: Queries wait for a round trip to a quorum. Check the network to and between the servers, and their CPU load.
       runbook: deploy/observability/README.md#fairleaddnsslow
   - alert: FairleadDnsOverloaded
-    expr: rate(fairlead_dns_overload_total[5m]) > 0
-    for: 2m
+    expr: rate(fairlead_dns_overload_total[2m]) > 0
+    for: 3m
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.role | title }} {{ $labels.node }} is overloaded with DNS queries."
       description: It answers the excess with SERVFAIL. Point each host at its own agent, or enable DNS caching on the clients.
       runbook: deploy/observability/README.md#fairleaddnsoverloaded
+  # The wait is longer than the range, so that a single event such as a restart fires nothing.
   - alert: FairleadDnsStale
-    expr: rate(fairlead_dns_stale_reads_total[5m]) > 0 or fairlead_dns_snapshot_age_seconds > 30
-    for: 2m
+    expr: rate(fairlead_dns_stale_reads_total[2m]) > 0 or fairlead_dns_snapshot_age_seconds > 30
+    for: 3m
     labels: {severity: warning}
     annotations:
       summary: "{{ $labels.role | title }} {{ $labels.node }} cannot reach a quorum, so its DNS answers may be stale."
       description: Run `fairlead status`, and restore the quorum or this host's connection to it.
       runbook: deploy/observability/README.md#fairleaddnsstale
   - alert: FairleadDnsUnavailable
-    expr: rate(fairlead_dns_unavailable_total[5m]) > 0
-    for: 1m
+    expr: rate(fairlead_dns_unavailable_total[2m]) > 0
+    for: 3m
     labels: {severity: critical}
     annotations:
       summary: "{{ $labels.role | title }} {{ $labels.node }} is failing DNS queries because it has no sufficiently recent state."
@@ -556,6 +561,6 @@ groups:
     for: 10m
     labels: {severity: warning}
     annotations:
-      summary: "{{ $labels.role | title }} {{ $labels.node }} has {{ $value }} DNS upstream(s) in state {{ $labels.state }}."
+      summary: "{{ $labels.role | title }} {{ $labels.node }} has {{ $value }} DNS upstream{{ if ne $value 1.0 }}s{{ end }} in state {{ $labels.state }}."
       description: Names outside the cluster fail if no other upstream serves them. Its log names the upstream. Restore that, or correct `--dns-upstream`.
       runbook: deploy/observability/README.md#fairleaddnsupstreamfailing

@@ -34,7 +34,7 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", severity: "warning"}
       exp_annotations:
-        summary: "Prometheus is not scraping 1 member(s) of cluster fairlead."
+        summary: "Prometheus is not scraping 1 member of cluster fairlead."
         description: "Find them with `fairlead member list`. Restart them, or run `fairlead member remove NAME` if they are permanently gone."
         runbook: deploy/observability/README.md#fairleadserversmissing
 - name: FairleadNoServers
@@ -69,7 +69,7 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", severity: "critical"}
       exp_annotations:
-        summary: "Cluster fairlead has only 2 voter(s) up, so its quorum is at risk or lost."
+        summary: "Cluster fairlead has only 2 voters up, so its quorum is at risk or lost."
         description: "Bring the missing servers back. Do not restart, upgrade or remove any other server until then."
         runbook: deploy/observability/README.md#fairleadquorumatrisk
 - name: FairleadNoLeader
@@ -476,7 +476,7 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "warning"}
       exp_annotations:
-        summary: "Server n1 rejected 5 connection(s) in 5 minutes."
+        summary: "Server n1 rejected 5 connections in 5 minutes."
         description: "The server has reached its connection limit. Find the clients that hold the connections."
         runbook: deploy/observability/README.md#fairleadconnectionsrefused
 - name: FairleadCallsRefused
@@ -506,7 +506,7 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "server", node: "n1", severity: "critical"}
       exp_annotations:
-        summary: "Server n1 failed to write 1 audit log record(s) in 15 minutes."
+        summary: "Server n1 failed to write 1 audit log record in 15 minutes."
         description: "Check for a full disk, and check that the server has permission to write the audit log."
         runbook: deploy/observability/README.md#fairleadauditlogfails
 - name: FairleadWatchesExpire
@@ -584,7 +584,7 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", severity: "warning"}
       exp_annotations:
-        summary: "The leases of 2 node(s) in cluster fairlead have expired."
+        summary: "The leases of 2 nodes in cluster fairlead have expired."
         description: "Their pods were removed from the endpoints. Find the nodes with `fairlead get nodes`, and restore or delete them."
         runbook: deploy/observability/README.md#fairleadnodeslost
 - name: FairleadNodesFrozen
@@ -778,6 +778,7 @@ tests:
   - {series: 'fairlead_dns_stale_reads_total{job="fairlead",role="server",node="n1"}', values: '0x5 10+10x20'}
   - {series: 'fairlead_dns_snapshot_age_seconds{job="fairlead",role="server",node="n1"}', values: '1x25'}
   - {series: 'fairlead_dns_stale_reads_total{job="fairlead",role="agent",node="w1"}', values: '0x25'}
+  - {series: 'fairlead_dns_stale_reads_total{job="fairlead",role="agent",node="during-restart"}', values: '0x6 3x18'}
   - {series: 'fairlead_dns_snapshot_age_seconds{job="fairlead",role="agent",node="w1"}', values: '1x5 40x20'}
   alert_rule_test:
   - {eval_time: 5m, alertname: FairleadDnsStale}
@@ -832,12 +833,12 @@ tests:
     exp_alerts:
     - exp_labels: {job: "fairlead", role: "agent", node: "n1", state: "down", severity: "warning"}
       exp_annotations:
-        summary: "Agent n1 has 2 DNS upstream(s) in state down."
+        summary: "Agent n1 has 2 DNS upstreams in state down."
         description: "Names outside the cluster fail if no other upstream serves them. Its log names the upstream. Restore that, or correct `--dns-upstream`."
         runbook: deploy/observability/README.md#fairleaddnsupstreamfailing
     - exp_labels: {job: "fairlead", role: "server", node: "n2", state: "looping", severity: "warning"}
       exp_annotations:
-        summary: "Server n2 has 1 DNS upstream(s) in state looping."
+        summary: "Server n2 has 1 DNS upstream in state looping."
         description: "Names outside the cluster fail if no other upstream serves them. Its log names the upstream. Restore that, or correct `--dns-upstream`."
         runbook: deploy/observability/README.md#fairleaddnsupstreamfailing
 - name: FairleadBackupStale
@@ -930,7 +931,10 @@ tests:
         summary: "Service shop/web has no ready endpoint."
         description: "Its clients fail. Run `fairlead why web -n shop`."
         runbook: deploy/observability/README.md#fairleadservicewithoutendpoints
-  - {eval_time: 70m, alertname: FairleadServiceWithoutEndpoints}
+  promql_expr_test:
+  - eval_time: 80m
+    expr: count by (service) (ALERTS{alertname="FairleadServiceWithoutEndpoints", alertstate="firing"})
+    exp_samples: [{labels: '{service="web"}', value: 1}]
 - name: FairleadConnectionsFail
   interval: 15s
   input_series:
