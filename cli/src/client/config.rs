@@ -223,11 +223,15 @@ pub fn resolve(overrides: &Overrides<'_>, file: Option<&ClientConfig>) -> Result
         None => None,
     };
     if !insecure && auth.is_none() {
+        let advice = if std::path::Path::new("/var/lib/fairlead/agent").exists() {
+            "This host is a node, where root can use `status`, `check` and `why`; run other commands as root on a server"
+        } else {
+            "To create a cluster, run `fairlead init`; to try Fairlead without one, start `fairlead dev` first"
+        };
         return Err(Failure::local(format!(
             "no client configuration with a CA certificate found for {}; pass --config FILE or set \
                  FAIRLEAD_CONFIG (the first server writes admin.yaml to its data directory), or pass --insecure \
-                 to connect without TLS. To create a cluster, run `fairlead init`; to try Fairlead without one, \
-                 start `fairlead dev` first",
+                 to connect without TLS. {advice}",
             servers.join(",")
         )));
     }

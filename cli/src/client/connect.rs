@@ -206,6 +206,12 @@ impl ServerPool {
         )
     }
 
+    /// Like [`Self::status`], but does not turn to another server just because this one is slow.
+    pub(super) async fn status_of_current_server(&self) -> Result<StatusResponse, Failure> {
+        let call = async |channel, request| cluster_client(channel).status(request).await;
+        self.send(StatusRequest {}, RequestKind::Sequential, call).await
+    }
+
     /// Returns the status of the members and nodes.
     ///
     /// # Errors

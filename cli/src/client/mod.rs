@@ -21,6 +21,7 @@ mod known_servers;
 mod local;
 mod member_cache;
 mod output;
+mod plural;
 mod policy;
 mod programmed;
 mod progress;

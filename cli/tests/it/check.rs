@@ -69,7 +69,7 @@ fn checks_servers_certificates_tokens_and_nodes() {
         ["29d", "30d"].iter().any(|remaining| *finding == format!("certificates: [ok] node w1: expires in {remaining}"))
     };
     assert!(found.iter().any(is_node_expiry), "{found:#?}");
-    assert_finding(&found, "tokens: [ok]", "1 active join token(s); all expire or are single-use");
+    assert_finding(&found, "tokens: [ok]", "1 active join token; all expire or are single-use");
     assert_finding(&found, "node w1: [ok]", "the node has programmed revision");
     let problems: Vec<_> =
         found.iter().filter(|finding| finding.contains("[warn]") || finding.contains("[wrong]")).collect();

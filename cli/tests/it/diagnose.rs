@@ -213,7 +213,7 @@ async fn check_reports_failures_with_hints() {
     let output = fairlead(&[&mock], &["check"], "").await;
     assert_eq!(output.code, 1);
     assert!(
-        output.stdout.contains("[wrong] another program changed the kernel rules: 9 difference(s)"),
+        output.stdout.contains("[wrong] another program changed the kernel rules: 9 differences"),
         "{}",
         output.stdout
     );

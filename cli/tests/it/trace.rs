@@ -163,7 +163,8 @@ fn drift_outside_the_data_plane_is_diagnosed_and_repaired() {
     eventually("diff names the chain", || {
         sh(&format!("ip netns exec {} nft flush chain ip fairlead-outlier handshake", dev.netns));
         let output = diff();
-        let is_named = text(&output.stdout).contains("table ip fairlead-outlier: chain handshake has 0 rule(s)");
+        let is_named =
+            text(&output.stdout).contains("table ip fairlead-outlier: the number of rules in chain handshake is 0");
         (is_named && output.status.code() == Some(1)).then_some(())
     });
     eventually("the table is repaired", || diff().status.success().then_some(()));
@@ -216,7 +217,7 @@ fn any_server_can_query_any_node() {
     }
     let why = run_at(2, &["why", "web"]);
     assert_eq!(why.status.code(), Some(1));
-    assert!(text(&why.stdout).contains("selector app=web matches none of the 0 pod(s)"), "{}", text(&why.stdout));
+    assert!(text(&why.stdout).contains("selector app=web matches none of the 0 pods"), "{}", text(&why.stdout));
 
     cancel.cancel();
     runtime.block_on(agent).unwrap().unwrap();

@@ -248,7 +248,7 @@ fn missing_polkit_rule_is_reported_while_an_exec_probe_needs_it() {
     eventually("check names the file", || host.check().0.contains(&format!("db.yaml: {problem}")).then_some(()));
     host.write_workload("db.yaml", "name: db\n");
     host.wait_ready("db-n1");
-    eventually("the problem is gone", || (!host.check().0.contains("problem(s)")).then_some(()));
+    eventually("the problem is gone", || (!host.check().0.contains("[wrong] workloads:")).then_some(()));
 }
 
 #[test]
@@ -341,7 +341,7 @@ fn files_name_units_as_systemctl_does_and_a_missing_unit_is_reported() {
     runtime.block_on(systemd.update_unit("typo.socket", |unit| *unit = active()));
     host.wait_ready("web-n1");
     assert_eq!(host.uid("alias-n1"), uid);
-    eventually("the problem is gone", || (!host.check().0.contains("problem(s)")).then_some(()));
+    eventually("the problem is gone", || (!host.check().0.contains("[wrong] workloads:")).then_some(()));
 
     runtime.block_on(systemd.update_unit("ssh.service", |unit| unit.active = "deactivating".into()));
     let mut hold = Command::new(FAIRLEAD);

@@ -282,14 +282,14 @@ impl Table {
         for (chain, expected) in expected_rules {
             let found = counts.rules.get(chain).copied().unwrap_or(0);
             if found != expected {
-                differences.push(format!("chain {chain} has {found} rule(s) instead of {expected}"));
+                differences.push(format!("the number of rules in chain {chain} is {found} instead of {expected}"));
             }
         }
         for set in &self.sets {
             let Some(elements) = &set.elements else { continue };
             let Some(&found) = counts.elements.get(&set.name) else { continue };
             if found != elements.len() {
-                differences.push(format!("set {} has {found} element(s) instead of {}", set.name, elements.len()));
+                differences.push(format!("the size of set {} is {found} instead of {}", set.name, elements.len()));
             }
         }
         differences

@@ -44,11 +44,14 @@ fn table_drift_is_reported_and_repaired() {
         let installed = sh("nft list ruleset");
         for (damage, expected) in [
             ("flush ruleset", "the table is missing"),
-            ("flush table inet fairlead-pods", "chain input has 0 rule(s) instead of 2"),
-            ("insert rule inet fairlead-pods input drop", "chain input has 3 rule(s) instead of 2"),
-            ("table inet fairlead-pods { chain other { drop; }; }", "chain other has 1 rule(s) instead of 0"),
-            ("flush set inet fairlead-pods ranges", "set ranges has 0 element(s) instead of 3"),
-            ("add element inet fairlead-pods ports { 22 }", "set ports has 2 element(s) instead of 1"),
+            ("flush table inet fairlead-pods", "the number of rules in chain input is 0 instead of 2"),
+            ("insert rule inet fairlead-pods input drop", "the number of rules in chain input is 3 instead of 2"),
+            (
+                "table inet fairlead-pods { chain other { drop; }; }",
+                "the number of rules in chain other is 1 instead of 0",
+            ),
+            ("flush set inet fairlead-pods ranges", "the size of set ranges is 0 instead of 3"),
+            ("add element inet fairlead-pods ports { 22 }", "the size of set ports is 2 instead of 1"),
             (
                 "flush chain inet fairlead-pods input\ntable inet fairlead-pods { chain input { accept; accept; }; }",
                 "chain input has changed",

@@ -2,6 +2,7 @@
 
 use super::check::topic;
 use super::findings::Finding;
+use crate::client::plural::{counted, counted_as};
 use crate::client::policy::denial_cells;
 use fairlead_proto::v1::{DenialReport, ExplainPolicyResponse, PolicyDecision, PolicyMode, PolicyStatus};
 use std::collections::BTreeMap;
@@ -23,14 +24,16 @@ pub fn evaluate_status(status: &PolicyStatus) -> Vec<Finding> {
     }
     match status.mode() {
         PolicyMode::Off if count == 0 => {}
-        PolicyMode::Off => {
-            findings.push(Finding::note(format!("the mode is off, so {count} NetworkPolicy object(s) have no effect")))
-        }
+        PolicyMode::Off => findings.push(Finding::note(format!(
+            "the mode is off, so {} no effect",
+            counted_as(count, "NetworkPolicy object has", "NetworkPolicy objects have")
+        ))),
         _ if !findings.is_empty() => {}
-        PolicyMode::Audit => {
-            findings.push(Finding::ok(format!("all nodes audit {count} NetworkPolicy object(s), and drop nothing")))
+        PolicyMode::Audit => findings
+            .push(Finding::ok(format!("all nodes audit {}, and drop nothing", counted(count, "NetworkPolicy object")))),
+        PolicyMode::Enforce => {
+            findings.push(Finding::ok(format!("all nodes enforce {}", counted(count, "NetworkPolicy object"))))
         }
-        PolicyMode::Enforce => findings.push(Finding::ok(format!("all nodes enforce {count} NetworkPolicy object(s)"))),
     }
     if status.mode() == PolicyMode::Enforce && !status.audited_namespaces.is_empty() {
         findings.push(Finding::note(format!(

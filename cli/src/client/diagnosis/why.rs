@@ -23,6 +23,7 @@ pub use facts::ServiceFacts;
 
 use crate::client::diagnosis::check::topic;
 use crate::client::diagnosis::findings::{Finding, Level};
+use crate::client::plural::counted;
 use fairlead_proto::convert::needs::needs_node_ports;
 use fairlead_proto::v1::{Endpoint, Pod, Service, ServicePort, int_or_string};
 use fairlead_server::machine::expansion::{is_oversized, port_weight};
@@ -189,7 +190,10 @@ impl<'a> ServiceChecks<'a> {
         let selector = format_selector(&self.spec.selector);
         if self.selected_pods.is_empty() {
             let pod_count = self.facts.pods.len() + self.facts.omitted_pods;
-            let text = format!("selector {selector} matches none of the {pod_count} pod(s) in namespace {namespace}");
+            let text = format!(
+                "selector {selector} matches none of the {} in namespace {namespace}",
+                counted(pod_count, "pod")
+            );
             let next = if pod_count == 0 {
                 format!("fairlead get pods -A -l {selector}")
             } else {
@@ -216,13 +220,13 @@ impl<'a> ServiceChecks<'a> {
             let text = format!("{ports} ports on each of {total} pods are too many, so the endpoints have no ports");
             findings.push(Finding::wrong(text, format!("fairlead edit service {} -n {namespace}", self.facts.name)));
         } else if ready == 0 && unavailable.is_empty() && self.endpoints.is_empty() {
-            let text = format!("selector {selector} matches {total} ready pod(s), but none is an endpoint");
+            let text = format!("selector {selector} matches {}, but none is an endpoint", counted(total, "ready pod"));
             let cause = "their nodes do not exist, or have the condition PodCIDRConflict".to_owned();
             findings.push(Finding::wrong(text, "fairlead describe nodes").with_details(vec![cause]));
         } else if ready == 0 {
             let next = unavailable.into_iter().next().map(|(_, _, next)| next);
             let next = next.unwrap_or_else(|| self.describe_command("service", &self.facts.name));
-            let text = format!("selector {selector} matches {total} pod(s), but none is ready");
+            let text = format!("selector {selector} matches {}, but none is ready", counted(total, "pod"));
             findings.push(Finding::wrong(text, next).with_details(details));
         } else if self.ready_endpoints().all(|endpoint| endpoint.weight == Some(0)) {
             let next = format!("fairlead annotate pods -n {namespace} -l {selector} fairlead.io/weight-");
@@ -255,7 +259,7 @@ impl<'a> ServiceChecks<'a> {
         let details = unready.map(|endpoint| format!("endpoint {} is not ready", endpoint.address)).collect();
         let next = format!("fairlead get endpointslices -n {} -o yaml", self.facts.namespace);
         let finding = match ready {
-            0 => Finding::wrong(format!("none of the {total} endpoint(s) is ready"), next),
+            0 => Finding::wrong(format!("none of the {} is ready", counted(total, "endpoint")), next),
             _ => Finding::partial(format!("{ready} of {total} endpoints are ready")),
         };
         Some(finding.with_details(details))

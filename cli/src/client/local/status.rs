@@ -2,6 +2,7 @@
 
 use super::LocalNode;
 use crate::client::failure::Failure;
+use crate::client::plural::counted;
 use crate::client::verbs::status::node_to_json;
 use crate::console::escape_line;
 use fairlead_proto::v1::DataplaneQuery;
@@ -23,7 +24,12 @@ pub async fn fetch(local: &LocalNode) -> Result<(String, Value), Failure> {
         String::new(),
         format!("Connected to: {connection}"),
         format!("Servers:      {}", cluster.servers.join(", ")),
-        format!("Rules:        {}, revision {}, {} Service(s)", node.mode, node.acknowledged, view.services.len()),
+        format!(
+            "Rules:        {}, revision {}, {}",
+            node.mode,
+            node.acknowledged,
+            counted(view.services.len(), "Service")
+        ),
         format!("Version:      {}", node.version),
     ];
     lines.extend((!node.error.is_empty()).then(|| format!("Error:        {}", node.error)));

@@ -4,6 +4,7 @@ use super::check::{Examination, examine, say_where};
 use super::{LocalNode, objects};
 use crate::client::diagnosis::findings::{Finding, Level};
 use crate::client::diagnosis::why::{Diagnosis, ServiceFacts};
+use crate::client::plural::counted;
 use fairlead_proto::v1::{Endpoint, ServiceItem};
 use fairlead_proto::view::NamespacedName;
 use std::sync::Arc;
@@ -49,11 +50,12 @@ fn check_endpoints(item: &ServiceItem, endpoints: &[Endpoint], node: &str, hint:
         let serving = endpoints.iter().filter(|endpoint| endpoint.ports.iter().any(|own| own.name == port.name));
         let usable = serving.filter(|endpoint| !item.internal_local || endpoint.node_name == node);
         match (usable.clone().filter(|endpoint| endpoint.ready).count(), usable.count()) {
-            (0, total) => {
-                Finding::wrong(format!("port {} has {total} endpoint(s){place}, and none is ready", port.port), hint)
-            }
+            (0, total) => Finding::wrong(
+                format!("port {} has {}{place}, and none is ready", port.port, counted(total, "endpoint")),
+                hint,
+            ),
             (ready, total) => {
-                Finding::ok(format!("port {} has {ready} of {total} endpoint(s) ready{place}", port.port))
+                Finding::ok(format!("port {} has {ready} of {} ready{place}", port.port, counted(total, "endpoint")))
             }
         }
     };

@@ -100,7 +100,9 @@ fn render_resources(args: &ApiResourcesArgs) -> Result<String, Failure> {
 /// Fails if the output format is unknown or no server responds. In the latter case the client version is still printed.
 pub async fn version(global: &GlobalOptions, args: &VersionArgs) -> Result<(), Failure> {
     let client = Build { version: env!("CARGO_PKG_VERSION").to_owned(), commit: build_info::commit().to_owned() };
-    let server = if args.client { Ok(None) } else { fetch_server_build(global).await.map(Some) };
+    // A host that is only a node has no credentials with which to ask a server.
+    let is_client_only = args.client || crate::client::local::LocalNode::open(global).is_some();
+    let server = if is_client_only { Ok(None) } else { fetch_server_build(global).await.map(Some) };
     let known_server = server.as_ref().ok().and_then(Option::as_ref);
     match args.output.as_deref() {
         Some(format @ ("json" | "yaml")) => {

@@ -162,7 +162,7 @@ def count_exactly(case, good, closed, dropped, empty):
     metrics = {"80": 12, "80 unanswered": 12, "80/UDP": 12}
     case.expect("the metrics agree", differs(dict(+totals(case, "dropped")), metrics))
     texts = [finding["text"] for finding in diagnosis.findings(case.report("why", "closed"), "warn")]
-    failing = "real clients are failing: in the last minute, 36 of 36 connection(s) were refused"
+    failing = "real clients are failing: in the last minute, 36 of 36 connections were refused"
     case.expect("why says that clients fail", [] if failing in texts else texts or ["no warning"])
 
 

@@ -45,7 +45,7 @@ def traffic(lab, page):
     shown = {
         "#endpoint-shares": f"{first.ip[4]}:{shop.CHECKOUT_PORT} checkout-node1 80/TCP 100% 12 0 0",
         "#callers": ["node node2 node2 75% 9 0 0", "node node1 node1 25% 3 0 0"],
-        "#findings": "real clients made 12 connection(s)",
+        "#findings": "real clients made 12 connections",
     }
     page.expect("the endpoint and the callers", shown)
     lab.eventually("the plot shows the connections", lambda: line_problems(page, "connections"))

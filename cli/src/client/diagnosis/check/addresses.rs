@@ -3,6 +3,7 @@
 use crate::client::diagnosis::check::{Section, topic};
 use crate::client::diagnosis::findings::Finding;
 use crate::client::diagnosis::paths::{bounded, service_path};
+use crate::client::plural::{counted, counted_as};
 use fairlead_proto::model::pool::{ADDRESS_ANNOUNCED, ADDRESS_ASSIGNED, reason};
 use fairlead_proto::v1::{Condition, Service};
 use std::time::Duration;
@@ -52,18 +53,23 @@ fn check_services(services: &[&Service]) -> Vec<Finding> {
     // Clients may know an assigned address, so their connections fail. A pending one has no clients yet.
     let wrong: fn(String) -> Finding = |text| Finding::wrong(text, HINT);
     let groups = [
-        (conflicting, "have an address that another machine uses", wrong),
-        (unannounced, "have an address that no node announces for them", wrong),
-        (pending, "have a pending address", |text| Finding::warn(text, HINT)),
-        (unserved, "have no address, and no address pool serves them", |text| Finding::note(text)),
+        (conflicting, "an address that another machine uses", wrong),
+        (unannounced, "an address that no node announces", wrong),
+        (pending, "a pending address", |text| Finding::warn(text, HINT)),
+        (unserved, "no address, because no address pool applies", |text| Finding::note(text)),
     ];
     let mut findings = Vec::new();
     for (details, problem, finding) in groups.into_iter().filter(|(details, ..)| !details.is_empty()) {
-        let text = format!("{} of {} LoadBalancer Service(s) {problem}", details.len(), services.len());
+        let verb = if details.len() == 1 { "has" } else { "have" };
+        let text = format!("{} of {} {verb} {problem}", details.len(), counted(services.len(), "LoadBalancer Service"));
         findings.push(finding(text).with_details(bounded(details, MAX_LISTED)).with_topic(topic::LOAD_BALANCERS));
     }
     if findings.is_empty() {
-        findings.push(Finding::ok(format!("{} LoadBalancer Service(s) have their addresses", services.len())));
+        findings.push(Finding::ok(counted_as(
+            services.len(),
+            "LoadBalancer Service has its addresses",
+            "LoadBalancer Services have their addresses",
+        )));
     }
     findings
 }
@@ -101,7 +107,7 @@ mod tests {
         let summary: Vec<_> = findings.iter().map(|finding| (finding.level, finding.details.len())).collect();
         assert_eq!(summary, [(Level::Wrong, 1), (Level::Wrong, 1), (Level::Warn, MAX_LISTED + 1), (Level::Note, 1)]);
         assert_eq!(findings[0].details, ["default/taken (AddressConflict): message"]);
-        assert_eq!(findings[2].text, "12 of 15 LoadBalancer Service(s) have a pending address");
+        assert_eq!(findings[2].text, "12 of 15 LoadBalancer Services have a pending address");
         assert!(!services.iter().any(is_probing));
         assert!(is_probing(&service("new", Some((ADDRESS_ANNOUNCED, reason::ADDRESS_PROBING)))));
     }

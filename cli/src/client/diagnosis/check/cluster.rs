@@ -3,6 +3,7 @@
 use crate::client::diagnosis::check::host::{ClockSkew, check_skew};
 use crate::client::diagnosis::check::{Section, backups, clocks, timing, topic};
 use crate::client::diagnosis::findings::Finding;
+use crate::client::plural::counted;
 use crate::options::duration::format_millis;
 use fairlead_proto::v1::{HistoryEvent, MemberStatus, NodeProgress, StatusResponse, TokenStatus};
 use std::collections::BTreeMap;
@@ -330,10 +331,11 @@ fn check_tokens(cluster: &ClusterFacts) -> Vec<Finding> {
     findings.extend(tokens.iter().filter_map(|token| clocks::check_token(token, &cluster.status)));
     let expired = tokens.iter().filter(|token| token.expired).count();
     if expired > 0 {
-        findings.push(Finding::note(format!("{expired} expired token(s) can be deleted")));
+        findings.push(Finding::note(format!("{} can be deleted", counted(expired, "expired token"))));
     }
     if findings.is_empty() {
-        findings.push(Finding::ok(format!("{} active join token(s); all expire or are single-use", tokens.len())));
+        findings
+            .push(Finding::ok(format!("{}; all expire or are single-use", counted(tokens.len(), "active join token"))));
     }
     findings
 }
@@ -347,7 +349,7 @@ fn summarize_warnings(cluster: &ClusterFacts) -> Vec<Finding> {
         format!("{} {} {object}: {}", event.time, event.reason, event.message)
     };
     let newest = cluster.warnings.iter().rev().take(MAX_LISTED_WARNINGS);
-    let note = Finding::note(format!("{} Warning event(s), newest first", cluster.warnings.len()));
+    let note = Finding::note(format!("{}, newest first", counted(cluster.warnings.len(), "Warning event")));
     vec![note.with_details(newest.map(describe_event).collect()).with_topic(topic::WARNINGS)]
 }
 

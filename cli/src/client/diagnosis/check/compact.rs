@@ -1,13 +1,35 @@
 //! Renders the report of `check` for a terminal: the problems first, and then one line for each area without any. Pure.
 
-use super::{Section, summarize};
+use super::{Section, summarize, topic};
 use crate::client::diagnosis::check::resolution::format_addresses;
 use crate::client::diagnosis::findings::{Finding, Level};
+use crate::client::plural::counted;
 
 /// How the name of a node's section begins.
 const NODE_PREFIX: &str = "node ";
 
 pub fn render(sections: &[Section]) -> String {
+    let body = render_lost_quorum(sections).unwrap_or_else(|| render_areas(sections));
+    body + &summarize(sections).replace('\n', " To see every check, pass --all.\n")
+}
+
+/// Without a quorum most checks fail, so only those of the members are shown.
+fn render_lost_quorum(sections: &[Section]) -> Option<String> {
+    let findings = sections.iter().flat_map(|section| &section.findings);
+    let problems: Vec<&Finding> = findings.filter(|it| matches!(it.level, Level::Wrong | Level::Warn)).collect();
+    let failures = |topic| problems.iter().filter(move |it| it.level == Level::Wrong && it.topic == topic);
+    // The finding about the quorum follows the one about the leader, and explains it.
+    let cause = failures(topic::LEADER).next_back()?;
+    let shown: Vec<String> = std::iter::once(cause).chain(failures(topic::MEMBERS)).map(|it| it.render(true)).collect();
+    let mut text = format!("cluster\n{}", shown.concat());
+    if problems.len() > shown.len() {
+        let folded = counted(problems.len() - shown.len(), "further finding");
+        text += &Finding::note(format!("{folded} may follow from that")).render(false);
+    }
+    Some(text)
+}
+
+fn render_areas(sections: &[Section]) -> String {
     let has = |section: &Section, level| section.findings.iter().any(|finding| finding.level == level);
     let (mut troubled, healthy): (Vec<&Section>, Vec<&Section>) =
         sections.iter().partition(|section| has(section, Level::Wrong) || has(section, Level::Warn));
@@ -36,7 +58,7 @@ pub fn render(sections: &[Section]) -> String {
         let noun = if nodes.len() == 1 { "node" } else { "nodes" };
         text += &Finding::ok(format!("{noun} {}", format_addresses(nodes.iter()))).render(false);
     }
-    text + &summarize(sections).replace('\n', " To see every check, pass --all.\n")
+    text
 }
 
 fn render_advice(section: &Section) -> String {
@@ -59,6 +81,20 @@ fn describe_healthy(section: &Section) -> Finding {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn folds_the_consequences_of_a_lost_quorum() {
+        let wrong = |text: &str, topic| Finding::wrong(text, "").with_topic(topic);
+        let members = vec![
+            wrong("n2 is down", topic::MEMBERS),
+            wrong("no leader", topic::LEADER),
+            wrong("no quorum", topic::LEADER),
+        ];
+        let text = render(&[Section::new("members", members), Section::new("node n1", vec![wrong("stale", "")])]);
+        let expected =
+            "cluster\n  [wrong] no quorum\n  [wrong] n2 is down\n  [note]  2 further findings may follow from that\n";
+        assert!(text.starts_with(expected), "{text}");
+    }
 
     #[test]
     fn problems_come_first_and_each_healthy_area_takes_a_line() {

@@ -2,6 +2,7 @@
 
 use crate::client::diagnosis::check::topic;
 use crate::client::diagnosis::findings::Finding;
+use crate::client::plural::counted_as;
 use fairlead_proto::model::host::MAX_SERVICES;
 use fairlead_proto::model::pod_network;
 use fairlead_proto::v1::{HostCondition, HostConditionState, NodeProgress};
@@ -33,8 +34,8 @@ pub fn check_pod_network(nodes: &[NodeProgress]) -> Option<Finding> {
         .partition(|node| node.host_conditions.iter().any(|condition| condition.r#type == pod_network::CONDITION));
     let first = outside.first().filter(|_| !inside.is_empty())?;
     let text = format!(
-        "{} node(s), such as {}, are not part of the pod network and cannot reach its pods",
-        outside.len(),
+        "{} not part of the pod network and cannot reach its pods, such as {}",
+        counted_as(outside.len(), "node is", "nodes are"),
         first.name
     );
     Some(Finding::wrong(text, "fairlead network status").with_topic(topic::POD_NETWORK_AVAILABLE))

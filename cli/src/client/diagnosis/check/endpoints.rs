@@ -3,6 +3,7 @@
 use crate::client::diagnosis::check::{Section, topic};
 use crate::client::diagnosis::findings::Finding;
 use crate::client::diagnosis::paths::{bounded, service_path};
+use crate::client::plural::counted_as;
 use fairlead_proto::v1::{Endpoints, Service};
 use std::collections::BTreeMap;
 
@@ -66,15 +67,18 @@ fn check_services(services: &[Service], backends: &BackendsByService) -> Vec<Fin
     let report = |state, problem: &str, finding: fn(String, String) -> Finding| {
         let paths: Vec<String> = services_with(state, services, backends).map(service_path).collect();
         let (namespace, name) = paths.first()?.split_once('/')?;
-        let (text, hint) =
-            (format!("{} Service(s) {problem}", paths.len()), format!("fairlead why {name} -n {namespace}"));
+        let (text, hint) = (
+            format!("{} {problem}", counted_as(paths.len(), "Service has", "Services have")),
+            format!("fairlead why {name} -n {namespace}"),
+        );
         Some(finding(text, hint).with_details(bounded(paths, MAX_LISTED)).with_topic(topic::ENDPOINTS))
     };
-    let unready = report(Backends::Unready, "have no ready endpoint, although they have backends", Finding::wrong);
-    let absent = "have no ready endpoint and no backend in service, so their traffic was not tested";
+    let unready = report(Backends::Unready, "no ready endpoint, although there are backends", Finding::wrong);
+    let absent = "no ready endpoint and no backend in service, so that traffic was not tested";
     let absent = report(Backends::Absent, absent, Finding::unexamined);
     let ready = services_with(Backends::Ready, services, backends).count();
-    let ready = (ready > 0).then(|| Finding::ok(format!("{ready} Service(s) have a ready endpoint")));
+    let ready = (ready > 0)
+        .then(|| Finding::ok(format!("{} a ready endpoint", counted_as(ready, "Service has", "Services have"))));
     [unready, absent, ready].into_iter().flatten().collect()
 }
 

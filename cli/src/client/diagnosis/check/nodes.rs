@@ -5,6 +5,7 @@ use crate::client::diagnosis::check::resolution::{self, Expected};
 use crate::client::diagnosis::check::{Section, conditions, topic};
 use crate::client::diagnosis::findings::{Finding, any_wrong};
 use crate::client::diagnosis::paths::PathTests;
+use crate::client::plural::{counted, counted_as};
 use crate::options::duration::format_millis;
 use fairlead_proto::v1::{Ejection, NodeDataplane, NodeProgress, StatusResponse, WorkloadReport};
 use serde_json::{Value, json};
@@ -164,7 +165,10 @@ fn check_progress(node: &NodeProgress, revision: u64, drift: Finding) -> Vec<Fin
 fn check_ejections(ejections: &[Ejection]) -> Option<Finding> {
     let describe = |it: &Ejection| format!("{} of Service {}: {}", it.endpoint, it.service, it.reason);
     let lines: Vec<String> = ejections.iter().take(MAX_LISTED_DETAILS).map(describe).collect();
-    let text = format!("{} endpoint(s) are ejected, because connections to them fail", ejections.len());
+    let text = format!(
+        "{} ejected, because connections to them fail",
+        counted_as(ejections.len(), "endpoint is", "endpoints are")
+    );
     let details = truncate_details(&lines, ejections.len() as u64);
     (!ejections.is_empty()).then(|| Finding::note(text).with_details(details).with_topic(topic::NODES))
 }
@@ -180,7 +184,7 @@ fn check_workloads(node: &NodeProgress, report: &WorkloadReport) -> Finding {
     }
     let details = truncate_details(&report.problems, report.problem_count.into());
     let hint = format!("fix these problems on {}; the last valid versions stay in service until then", node.name);
-    let text = format!("workloads: {} problem(s)", report.problem_count);
+    let text = format!("workloads: {}", counted(report.problem_count, "problem"));
     Finding::wrong(text, hint).with_details(details).with_topic(topic::WORKLOADS)
 }
 
@@ -205,9 +209,12 @@ fn check_drift(node: &NodeProgress, dataplane: &NodeDataplane) -> Finding {
                      events --for node/{}` and read the agent's log",
                 node.name
             );
-            Finding::wrong(format!("another program changed the kernel rules: {} difference(s)", diff.count), hint)
-                .with_details(truncate_details(&diff.names, diff.count))
-                .with_topic(topic::DRIFT)
+            Finding::wrong(
+                format!("another program changed the kernel rules: {}", counted(diff.count, "difference")),
+                hint,
+            )
+            .with_details(truncate_details(&diff.names, diff.count))
+            .with_topic(topic::DRIFT)
         }
         None if !response.error.is_empty() && response.error != node.error => {
             let text = format!("failed to compare the kernel rules with the desired state: {}", response.error);
@@ -297,7 +304,7 @@ mod tests {
             (
                 node(|_| {}),
                 Some(dataplane_with_drift(7, "")),
-                "another program changed the kernel rules: 7 difference(s)",
+                "another program changed the kernel rules: 7 differences",
                 "fairlead events --for node/n1",
             ),
             (node(|_| {}), Some(wrong_sysctl), "net.ipv4.vs.conntrack = 0, not 1", "/etc/sysctl.d"),
@@ -364,7 +371,7 @@ mod tests {
         let healthy = check_workloads(&node(|_| {}), &report(0));
         assert_eq!(healthy.text, "workloads: 2 from file, 1 from systemd; not running: 1");
         let failing = check_workloads(&node(|_| {}), &report(7));
-        assert!(failing.text.contains("7 problem(s)") && failing.hint.contains("n1"), "{failing:?}");
+        assert!(failing.text.contains("7 problems") && failing.hint.contains("n1"), "{failing:?}");
         assert_eq!(
             (failing.details[0].as_str(), failing.details[MAX_LISTED_DETAILS].as_str()),
             ("file 0.yaml: wrong", "and 2 more")

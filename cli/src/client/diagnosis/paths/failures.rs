@@ -3,6 +3,7 @@
 use super::{MAX_LISTED, PathTests, Probe, bounded, group, list_names, service_path};
 use crate::client::diagnosis::check::topic;
 use crate::client::diagnosis::findings::Finding;
+use crate::client::plural::{counted, counted_as};
 use fairlead_proto::v1::{AddressAssignment, NodeProgress, PathOutcome, Service};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -37,14 +38,14 @@ pub(super) fn of_connections<'a>(
         Finding::wrong(text, service_command(namespace, name)).with_details(lines(probes)).with_topic(topic::ENDPOINTS)
     };
     let more = |count: usize, noun: &str, topic| {
-        let text = format!("test connections fail for {} more {noun}", count.saturating_sub(MAX_LISTED));
+        let text = format!("test connections fail for {}", counted(count.saturating_sub(MAX_LISTED), noun));
         (count > MAX_LISTED).then(|| Finding::wrong(text, "fix those above, then run this again").with_topic(topic))
     };
     let mut findings: Vec<Finding> =
         by_node.iter().take(MAX_LISTED).filter_map(|(node, probes)| through_node(node, probes)).collect();
-    findings.extend(more(by_node.len(), "node(s)", topic::TRAFFIC));
+    findings.extend(more(by_node.len(), "more node", topic::TRAFFIC));
     findings.extend(by_service.iter().take(MAX_LISTED).map(of_endpoints));
-    findings.extend(more(by_service.len(), "Service(s)", topic::ENDPOINTS));
+    findings.extend(more(by_service.len(), "more Service", topic::ENDPOINTS));
     findings
 }
 
@@ -107,6 +108,9 @@ pub(super) fn of_addresses<'a>(
         }
     }
     let hint = format!("fairlead describe node {}", first_owner?);
-    let text = format!("no node is known to answer for {} LoadBalancer address(es)", lines.len());
+    let text = format!(
+        "no node is known to answer for {}",
+        counted_as(lines.len(), "LoadBalancer address", "LoadBalancer addresses")
+    );
     Some(Finding::wrong(text, hint).with_details(bounded(lines, MAX_LISTED)).with_topic(topic::TRAFFIC))
 }

@@ -12,6 +12,7 @@ pub mod tests;
 
 use crate::client::diagnosis::check::topic;
 use crate::client::diagnosis::findings::Finding;
+use crate::client::plural::{counted, counted_as};
 use fairlead_proto::v1::{
     DataplaneRequest, NodeDataplane, NodeProgress, PathKind, PathOutcome, PathQuery, PathResult, Service,
 };
@@ -216,13 +217,16 @@ impl PathTests {
         findings.extend(failures::of_addresses(self, services.iter().copied(), nodes));
         let passed = self.probes.keys().filter(|service| self.has_passed(service)).count();
         let passes = describe_passes(all(), !findings.is_empty());
-        findings.extend(passes.map(|text| Finding::ok(format!("{text}, for {passed} Service(s)"))));
+        findings.extend(passes.map(|text| Finding::ok(format!("{text}, for {}", counted(passed, "Service")))));
         findings.extend(self.untested_nodes(nodes));
         let is_left_out = |service: &&Service| is_testable(service) && !self.includes(&service_path(service));
         let (left_out, others): (Vec<&Service>, Vec<&Service>) = services.iter().copied().partition(is_left_out);
         if !left_out.is_empty() && !self.probes.is_empty() {
             let (count, total) = (left_out.len(), services.len());
-            let text = format!("the sample left out {count} of {total} Service(s); `fairlead why NAME` tests any one");
+            let text = format!(
+                "the sample left out {count} of {}; `fairlead why NAME` tests any one",
+                counted(total, "Service")
+            );
             findings.push(Finding::note(text).with_topic(topic::TRAFFIC));
         }
         let first_gap = |service: &&Service| {
@@ -232,7 +236,10 @@ impl PathTests {
         };
         let lines: Vec<String> = others.iter().filter_map(first_gap).collect();
         if !lines.is_empty() {
-            let note = Finding::note(format!("{} Service(s) have paths that were not tested", lines.len()));
+            let note = Finding::note(format!(
+                "{} paths that were not tested",
+                counted_as(lines.len(), "Service has", "Services have")
+            ));
             findings.push(note.with_details(bounded(lines, MAX_LISTED)).with_topic(topic::TRAFFIC));
         }
         findings
@@ -261,7 +268,8 @@ impl PathTests {
         };
         let lines = group(untested.iter().map(|node| (reason(node), node.name.as_str())));
         let lines = lines.into_iter().map(|(reason, names)| format!("{names}: {reason}")).collect();
-        let text = format!("no test connection passed on {} node(s), so their traffic is untested", untested.len());
+        let text =
+            format!("no test connection passed on {}, so that traffic is untested", counted(untested.len(), "node"));
         let hint = "each node needs a current agent, and a Service with a ready TCP endpoint to test";
         Some(Finding::unexamined(text, hint).with_details(bounded(lines, MAX_LISTED)).with_topic(topic::TRAFFIC))
     }

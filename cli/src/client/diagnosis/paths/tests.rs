@@ -77,7 +77,7 @@ fn success_says_what_passed() {
     let world = World::with(|_| {});
     let text = "test connections passed: ClusterIP on n1, n2; NodePort through n1, n2; LoadBalancer address through n1";
     assert_eq!(world.why(), [Finding::ok(text)]);
-    assert_eq!(world.check(), [Finding::ok(format!("{text}, for 1 Service(s)"))]);
+    assert_eq!(world.check(), [Finding::ok(format!("{text}, for 1 Service"))]);
 }
 
 #[test]
@@ -186,8 +186,8 @@ fn output_is_bounded_and_counts_the_services_left_out() {
     };
     let tests = PathTests::new(Ok(nodes.iter().map(failures).collect()));
     let text = render(&tests.evaluate_cluster(&[&service(json!({}))], &nodes));
-    assert!(text.lines().count() < 100 && text.contains("195 more node(s)") && text.contains("27 more"), "{text}");
-    assert!(text.contains("the sample left out 1 of 1 Service(s)"), "{text}");
+    assert!(text.lines().count() < 100 && text.contains("195 more nodes") && text.contains("27 more"), "{text}");
+    assert!(text.contains("the sample left out 1 of 1 Service"), "{text}");
 }
 
 /// Returns whether `why` lists a node's result for a UDP port, which the line about the protocol should replace.

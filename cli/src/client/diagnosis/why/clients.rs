@@ -4,6 +4,7 @@
 
 use super::{MAX_LISTED, ServiceFacts};
 use crate::client::diagnosis::findings::Finding;
+use crate::client::plural::{counted, counted_as};
 use crate::client::traffic::{caller_name, describe_uncounted, failure_share, share, total};
 use fairlead_proto::model::annotations::SCHEDULER;
 use fairlead_proto::v1::{Endpoint, Service, TrafficFigures, TrafficReport};
@@ -27,7 +28,10 @@ pub fn check_clients(facts: &ServiceFacts) -> Vec<Finding> {
         Finding::warn(text, top_command(facts)).with_details(failure_details(report))
     } else {
         let (connections, failures) = (total.connections, total.failures());
-        Finding::ok(format!("real clients made {connections} connection(s) in the last minute, and {failures} failed"))
+        Finding::ok(format!(
+            "real clients made {} in the last minute, and {failures} failed",
+            counted(connections, "connection")
+        ))
     };
     let details = [summary.details.clone(), describe_uncounted(report)].concat();
     let mut findings = vec![summary.with_details(details)];
@@ -62,9 +66,12 @@ fn describe_failures(figures: &TrafficFigures) -> String {
     let TrafficFigures { refused, unanswered, .. } = figures;
     let connections = figures.connections.max(figures.failures());
     match (refused, unanswered) {
-        (_, 0) => format!("{refused} of {connections} connection(s) were refused"),
-        (0, _) => format!("{unanswered} of {connections} connection(s) got no answer"),
-        _ => format!("{refused} of {connections} connection(s) were refused, and {unanswered} got no answer"),
+        (_, 0) => format!("{refused} of {} refused", counted_as(connections, "connection was", "connections were")),
+        (0, _) => format!("{unanswered} of {} got no answer", counted(connections, "connection")),
+        _ => format!(
+            "{refused} of {} refused, and {unanswered} got no answer",
+            counted_as(connections, "connection was", "connections were")
+        ),
     }
 }
 
@@ -108,7 +115,7 @@ fn check_idle_endpoints(facts: &ServiceFacts, report: &TrafficReport, connection
     if idle.is_empty() {
         return None;
     }
-    let text = format!("{} ready endpoint(s) got no traffic in the last minute", idle.len());
+    let text = format!("{} got no traffic in the last minute", counted(idle.len(), "ready endpoint"));
     let mut details: Vec<String> = idle.iter().take(MAX_LISTED).map(ToString::to_string).collect();
     details.push(likely_cause(facts.service.as_ref()).to_owned());
     Some(Finding::note(text).with_details(details))
@@ -160,8 +167,8 @@ mod tests {
     fn warns_from_one_failure_in_a_hundred() {
         assert_eq!(findings(101, 1, 0)[0].level, Level::Ok);
         let warning = &findings(20, 20, 0)[0];
-        assert_eq!(warning.text, "real clients are failing: in the last minute, 20 of 20 connection(s) were refused");
-        assert_eq!(warning.details, ["to 10.0.0.1:80: 20 of 20 connection(s) were refused"]);
+        assert_eq!(warning.text, "real clients are failing: in the last minute, 20 of 20 connections were refused");
+        assert_eq!(warning.details, ["to 10.0.0.1:80: 20 of 20 connections were refused"]);
     }
 
     #[test]

@@ -4,6 +4,7 @@ use super::ServiceFacts;
 use super::hosts::format_node_names;
 use crate::client::diagnosis::check::resolution::{self, Expected, format_addresses};
 use crate::client::diagnosis::findings::{Finding, Level};
+use crate::client::plural::counted_as;
 use fairlead_proto::v1::{Endpoint, Endpoints, NodeProgress, ServiceSpec};
 
 /// Maximum number of distinct results shown. The most severe come first.
@@ -34,7 +35,9 @@ pub fn check_dns(facts: &ServiceFacts, spec: &ServiceSpec) -> Vec<Finding> {
     let omitted = groups.len().saturating_sub(MAX_RESULTS);
     let mut findings = vec![Finding::note(describe_expectation(facts, &expected))];
     findings.extend(groups.into_iter().take(MAX_RESULTS).map(|(finding, nodes)| attribute(finding, &nodes)));
-    findings.extend((omitted > 0).then(|| Finding::note(format!("DNS: {omitted} more result(s) are not shown"))));
+    findings.extend((omitted > 0).then(|| {
+        Finding::note(format!("DNS: {} not shown", counted_as(omitted, "more result is", "more results are")))
+    }));
     findings
 }
 

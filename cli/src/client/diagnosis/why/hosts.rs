@@ -4,6 +4,7 @@ use super::{MAX_LISTED, ServiceFacts};
 use crate::client::diagnosis::check::conditions::{condition_finding, is_unreported};
 use crate::client::diagnosis::check::topic;
 use crate::client::diagnosis::findings::Finding;
+use crate::client::plural::{counted, counted_as};
 use fairlead_proto::model::host::affects;
 use fairlead_proto::v1::{HostCondition, HostConditionState, NodeProgress};
 
@@ -42,7 +43,10 @@ pub fn check_host_conditions(facts: &ServiceFacts) -> Vec<Finding> {
     let mut findings: Vec<Finding> = failing.iter().take(MAX_LISTED).map(to_finding).collect();
     if failing.len() > MAX_LISTED {
         findings.push(Finding::wrong(
-            format!("{} more host condition(s) are failing", failing.len() - MAX_LISTED),
+            format!(
+                "{} failing",
+                counted_as(failing.len() - MAX_LISTED, "more host condition is", "more host conditions are")
+            ),
             "fairlead check",
         ));
     }
@@ -61,7 +65,7 @@ pub(super) fn check_workloads(facts: &ServiceFacts) -> Option<Finding> {
     let count: u64 = reports.clone().map(|(_, report)| u64::from(report.problem_count)).sum();
     let problems = reports
         .flat_map(|(node, report)| report.problems.iter().map(move |problem| format!("node {}: {problem}", node.name)));
-    let text = format!("{count} problem(s) with workloads may explain a missing or outdated pod");
+    let text = format!("{} with workloads may explain a missing or outdated pod", counted(count, "problem"));
     let finding = Finding::warn(text, "fairlead check").with_details(problems.take(MAX_LISTED).collect());
     (count > 0).then(|| finding.with_topic(topic::WORKLOADS))
 }

@@ -3,6 +3,7 @@
 use super::ServiceFacts;
 use super::hosts::format_node_names;
 use crate::client::diagnosis::findings::Finding;
+use crate::client::plural::counted;
 use fairlead_proto::model::host::affects;
 use fairlead_proto::v1::{HostConditionState, Node, NodeProgress};
 use fairlead_server::machine::derive::{AGENT_NOT_RESPONDING, HOST_UNREACHABLE, NODE_SHUTDOWN};
@@ -68,7 +69,7 @@ pub fn describe_problem(facts: &ServiceFacts, node: &NodeProgress, revision: u64
     } else if *acknowledged < revision.min(facts.due_revision.unwrap_or(revision)) {
         Some(format!("node {name} is at revision {acknowledged}, but the Service last changed at revision {revision}"))
     } else if drift > 0 {
-        Some(format!("node {name}: another program changed the kernel rules ({drift} difference(s))"))
+        Some(format!("node {name}: another program changed the kernel rules ({})", counted(drift, "difference")))
     } else {
         None
     }

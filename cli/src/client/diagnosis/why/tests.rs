@@ -108,7 +108,7 @@ fn fails_if_no_manually_managed_endpoint_is_ready() {
     let mut facts = facts_with_spec(json!({"selector": {}}));
     facts.endpoints.as_mut().unwrap().endpoints[0].ready = false;
     let (text, details, _) = first_failure(&facts);
-    assert_eq!((&*text, &*details), ("none of the 1 endpoint(s) is ready", "endpoint 10.244.0.1 is not ready"));
+    assert_eq!((&*text, &*details), ("none of the 1 endpoint is ready", "endpoint 10.244.0.1 is not ready"));
     facts.endpoints.as_mut().unwrap().endpoints.push(endpoint("10.244.0.2", true));
     assert_eq!(first_failure(&facts).0, "");
     assert!(check_backends(&facts).iter().any(|finding| finding.text == "1 of 2 endpoints are ready"));
@@ -189,17 +189,17 @@ fn reports_first_failure_and_next_command() {
             facts_with(|facts| {
                 facts.pods = vec![pod("a", "webb", ready_condition()), pod("b", "db", ready_condition())]
             }),
-            "selector app=web matches none of the 2 pod(s) in namespace default",
+            "selector app=web matches none of the 2 pods in namespace default",
             "closest match: pod a has app=webb instead of app=web",
             "fairlead get pods -n default --show-labels",
         ),
-        (facts_with(|facts| facts.pods.clear()), "matches none of the 0 pod(s)", "", "fairlead get pods -A -l app=web"),
+        (facts_with(|facts| facts.pods.clear()), "matches none of the 0 pods", "", "fairlead get pods -A -l app=web"),
         (
             facts_with(|facts| {
                 facts.pods = vec![pod("a", "web", probe_failed_condition())];
                 mark_unready(facts);
             }),
-            "selector app=web matches 1 pod(s), but none is ready",
+            "selector app=web matches 1 pod, but none is ready",
             "pod a: ReadinessProbeFailed: GET http://10.244.0.1:8080/: connection refused",
             "fairlead describe pod a -n default",
         ),
@@ -293,7 +293,7 @@ fn reports_first_failure_and_next_command() {
                 facts.drift.insert("n1".into(), 3);
             }),
             "1 of 2 nodes",
-            "node n1: another program changed the kernel rules (3 difference(s))",
+            "node n1: another program changed the kernel rules (3 differences)",
             "fairlead check",
         ),
         (facts_with(|facts| facts.nodes.clear()), "no node has an agent", "", "fairlead check"),

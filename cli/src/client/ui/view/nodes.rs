@@ -4,6 +4,7 @@ use super::Context;
 use super::components::{brief, format_time, matches_all, node_link, table, with_code};
 use crate::client::diagnosis::findings::Level;
 use crate::client::diagnosis::why::pods::not_ready_reason;
+use crate::client::plural::counted;
 use crate::client::ui::model::Model;
 use crate::client::ui::model::nodes::NodeReport;
 use fairlead_proto::model::annotations::DRAIN;
@@ -57,7 +58,7 @@ pub fn render(context: &Context<'_>) -> Markup {
         h1 { "Nodes" }
         (context.search_form("Search by name, address, label or state", &html! {}))
         section #nodes .card {
-            p #count .muted role="status" { (matching.len()) " of " (all.len()) " node(s)" }
+            p #count .muted role="status" { (matching.len()) " of " (counted(all.len(), "node")) }
             @if all.is_empty() {
                 p { (with_code("Run `fairlead agent` on each host, with a token from `fairlead token create`.")) }
             } @else if !shown.is_empty() {
@@ -122,7 +123,7 @@ pub fn drift(report: &NodeReport) -> String {
     match report.inspected.and_then(|response| response.diff.as_ref()).map(|diff| diff.count) {
         None => "not checked".to_owned(),
         Some(0) => "none".to_owned(),
-        Some(count) => format!("{count} difference(s)"),
+        Some(count) => counted(count, "difference"),
     }
 }
 

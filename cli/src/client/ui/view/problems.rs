@@ -5,6 +5,7 @@ use super::components::{brief, hint, node_link, unknown_badge};
 use crate::client::diagnosis::check::{self, Section};
 use crate::client::diagnosis::findings::{Finding, Level};
 use crate::client::diagnosis::health::Health;
+use crate::client::plural::counted;
 use crate::client::ui::model::nodes::NodeReport;
 use crate::client::ui::model::services::ServiceRow;
 use crate::client::ui::route::{Page, Route};
@@ -116,7 +117,7 @@ fn service_items(context: &Context<'_>, services: &[ServiceRow], health: Health)
     html! {
         (limit(&own, own_item, &format!("{state} Services"), &list_url))
         @if let Some(first) = shared.first() {
-            (item(&state, html! { a href=(list_url) { (shared.len()) " Service(s)" } ", because of the nodes" }, first))
+            (item(&state, html! { a href=(list_url) { (counted(shared.len(), "Service")) } ", because of the nodes" }, first))
         }
     }
 }

@@ -5,6 +5,7 @@ use super::components::{card, matches_all, table, with_code};
 use crate::client::diagnosis::health::Health;
 use crate::client::diagnosis::why::ServiceFacts;
 use crate::client::diagnosis::why::nodes::{count_nodes, count_programmed};
+use crate::client::plural::counted;
 use crate::client::ui::model::objects::ServiceEntry;
 use crate::client::ui::model::services::ServiceRow;
 use crate::client::ui::route::{Page, Route};
@@ -48,7 +49,7 @@ pub fn render(context: &Context<'_>) -> Markup {
         (namespace_notice(context))
         (first_service_guide(context, &all))
         section #services .card {
-            p #count .muted role="status" { (matching.len()) " of " (all.len()) " Service(s)" }
+            p #count .muted role="status" { (matching.len()) " of " (counted(all.len(), "Service")) }
             @if !shown.is_empty() {
                 (table(&columns, &html! { @for service in shown { (row(context, service, &nodes)) } }))
             } @else if !all.is_empty() {

@@ -52,7 +52,7 @@ fn the_overview_lists_failures_first_and_groups_what_nodes_cause() {
     model.status.as_mut().unwrap().nodes[1].live = false;
     store(&mut model, (0..12).map(|index| service(&format!("empty-{index}"), json!({"app": "none"}))));
     let html = page(&model, "/", "", NOW);
-    let parts = ["problem-node-n2", "problem-service-shop/empty-0", ">2 more failing Services<", ">2 Service(s)<"];
+    let parts = ["problem-node-n2", "problem-service-shop/empty-0", ">2 more failing Services<", ">2 Services<"];
     let positions = parts.map(|part| html.find(part).unwrap_or_else(|| panic!("{part}: {html}")));
     assert!(positions.is_sorted(), "{html}");
 }
@@ -99,7 +99,7 @@ fn drift_shows_on_the_node_and_on_its_services() {
     let nodes = [("n1".to_owned(), NodeDataplane { node: "n1".into(), answer: Some(answer) })].into();
     model.details.inspection = Some(Inspection { time: NOW, nodes, expected: None });
     for path in PATHS {
-        assert!(page(&model, path, "", NOW).contains("3 difference(s)"), "{path}");
+        assert!(page(&model, path, "", NOW).contains("3 differences"), "{path}");
     }
     assert!(page(&model, "/services/shop/web", "", NOW).contains(">Drifted<"));
 }

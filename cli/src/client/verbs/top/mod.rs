@@ -1,7 +1,9 @@
 //! The `top` command: shows the new connections to Services, as the nodes count them.
 
+mod keyboard;
 mod render;
 
+use crate::client::connect::ServerPool;
 use crate::client::diagnosis::findings::TextOrJson;
 use crate::client::failure::Failure;
 use crate::client::kinds::Resource;
@@ -72,14 +74,47 @@ pub async fn run(global: &GlobalOptions, args: &TopArgs) -> Result<(), Failure> 
         window_seconds: args.window.unwrap_or(DEFAULT_WINDOW_SECONDS),
     };
 
-    show(args, &request, &session.servers.traffic(request.clone()).await?)?;
+    tokio::select! {
+        result = keep_showing(args, &request, &session.servers) => result,
+        Some(()) = keyboard::wait_for_quit(), if is_live_screen(args) => Ok(()),
+    }
+}
+
+/// Asks for the figures. A server that is cut off from the others misses nodes, so another one is asked then.
+async fn fetch(servers: &ServerPool, request: &GetTrafficRequest) -> Result<TrafficReport, Failure> {
+    let mut report = servers.traffic(request.clone()).await?;
+    for others_left in (0..servers.addresses().len()).rev() {
+        if report.uncounted_nodes.is_empty() || !is_cut_off(servers).await {
+            break;
+        }
+        if others_left == 0 {
+            for node in &mut report.uncounted_nodes {
+                "the server that was asked has no quorum; see `fairlead status`".clone_into(&mut node.reason);
+            }
+        } else {
+            servers.switch_to_next_server();
+            report = servers.traffic(request.clone()).await?;
+        }
+    }
+    Ok(report)
+}
+
+/// Returns whether the server in use reaches no majority of the voters.
+async fn is_cut_off(servers: &ServerPool) -> bool {
+    let Ok(status) = servers.status_of_current_server().await else { return false };
+    let voters = || status.members.iter().filter(|member| member.voter);
+    voters().filter(|member| member.error.is_empty()).count() * 2 <= voters().count()
+}
+
+async fn keep_showing(args: &TopArgs, request: &GetTrafficRequest, servers: &ServerPool) -> Result<(), Failure> {
+    show(args, request, &fetch(servers, request).await?)?;
     if args.once {
         return Ok(());
     }
     loop {
         tokio::time::sleep(REFRESH_INTERVAL).await;
-        match session.servers.traffic(request.clone()).await {
-            Ok(report) => show(args, &request, &report)?,
+        match fetch(servers, request).await {
+            Ok(report) => show(args, request, &report)?,
             Err(failure @ Failure::Connection(_)) => {
                 // Old figures must not stay on the screen as if they were current.
                 clear_screen(args);
@@ -91,14 +126,17 @@ pub async fn run(global: &GlobalOptions, args: &TopArgs) -> Result<(), Failure> 
 }
 
 fn show(args: &TopArgs, request: &GetTrafficRequest, report: &TrafficReport) -> Result<(), Failure> {
+    let limit = if args.limit == 0 { usize::MAX } else { args.limit };
     let tables = || match terminal_size() {
-        _ if args.limit == 0 => render::text(request, report, usize::MAX),
         // The first rows matter most, and they are the ones that would scroll away.
-        Some((Width(columns), Height(lines))) if is_live_screen(args) => {
+        Some((Width(columns), Height(lines))) if is_live_screen(args) && args.limit > 0 => {
             let screen = Screen { columns: columns.into(), lines: usize::from(lines).saturating_sub(TRAILING_LINES) };
             render::text_within(request, report, args.limit, screen)
         }
-        _ => render::text(request, report, args.limit),
+        Some((Width(columns), _)) if std::io::stdout().is_terminal() => {
+            render::text(request, report, limit, columns.into())
+        }
+        _ => render::text(request, report, limit, usize::MAX),
     };
     let mut text = args.output.render_with(tables, || render::json(request, report))?;
     if !args.once && args.output == TextOrJson::Text {

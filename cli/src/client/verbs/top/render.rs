@@ -1,5 +1,6 @@
 //! Renders a traffic report as tables or as JSON. Pure.
 
+use crate::client::plural::counted;
 use crate::client::table::Aligner;
 use crate::client::traffic::{
     caller_kind, caller_name, describe_uncounted, endpoint_name, endpoint_share, failure_share, format_port,
@@ -12,6 +13,9 @@ use serde_json::{Value, json};
 
 /// The last columns of every table.
 const FIGURE_COLUMNS: [&str; 5] = ["CONN/S", "TOTAL", "REFUSED", "UNANSWERED", "FAILING"];
+
+/// The columns that a narrow terminal does without, the least important first.
+const OPTIONAL_COLUMNS: [&str; 7] = ["TOTAL", "NODE", "UNANSWERED", "REFUSED", "SHARE", "POD", "READY"];
 
 /// The cells that name what was counted, and its figures.
 type Row = (Vec<String>, Option<TrafficFigures>);
@@ -33,20 +37,21 @@ impl Screen {
 /// Returns the tables with as many rows as fit on `screen`: at least one each, and at most `limit`.
 pub(super) fn text_within(request: &GetTrafficRequest, report: &TrafficReport, limit: usize, screen: Screen) -> String {
     let longest_first = (2..=limit.min(screen.lines)).rev();
-    let fitting = longest_first.map(|rows| text(request, report, rows)).find(|text| screen.holds(text));
-    fitting.unwrap_or_else(|| text(request, report, 1))
+    let fitting = longest_first.map(|rows| text(request, report, rows, screen.columns)).find(|text| screen.holds(text));
+    fitting.unwrap_or_else(|| text(request, report, 1, screen.columns))
 }
 
-/// Returns the tables, each with at most `limit` rows.
-pub(super) fn text(request: &GetTrafficRequest, report: &TrafficReport, limit: usize) -> String {
-    let mut sections = vec![summary(request, report)];
+/// Returns the tables, each with at most `limit` rows, in lines of at most `width` characters if possible.
+pub(super) fn text(request: &GetTrafficRequest, report: &TrafficReport, limit: usize, width: usize) -> String {
+    let table = |columns: &[&str], rows| table(columns, rows, limit, width);
+    let mut sections: Vec<String> = vec![summary(request, report).lines().map(|line| wrap(line, width)).collect()];
     if request.service.is_empty() {
         let rows = report.ports.iter().map(port_row).collect();
-        sections.extend(table(&["NAMESPACE", "SERVICE", "PORT"], rows, limit));
+        sections.extend(table(&["NAMESPACE", "SERVICE", "PORT"], rows));
     } else {
         let rows = report.endpoints.iter().map(|endpoint| endpoint_row(report, endpoint)).collect();
-        sections.extend(table(&["PORT", "ENDPOINT", "POD", "NODE", "READY", "SHARE"], rows, limit));
-        sections.extend(table(&["CALLER", "NODE"], report.callers.iter().map(caller_row).collect(), limit));
+        sections.extend(table(&["PORT", "ENDPOINT", "POD", "NODE", "READY", "SHARE"], rows));
+        sections.extend(table(&["CALLER", "NODE"], report.callers.iter().map(caller_row).collect()));
     }
     sections.join("\n")
 }
@@ -60,11 +65,11 @@ fn summary(request: &GetTrafficRequest, report: &TrafficReport) -> String {
     let total = total(report);
     let counted_nodes = (report.nodes as usize).saturating_sub(report.uncounted_nodes.len());
     let mut text = format!(
-        "{} connection(s) to {subject} in about the last {}s, of which {} failed. Counted on {counted_nodes} of {} node(s).\n",
-        total.connections,
+        "{} to {subject} in about the last {}s, of which {} failed. Counted on {counted_nodes} of {}.\n",
+        counted(total.connections, "connection"),
         request.window_seconds,
         total.failures(),
-        report.nodes
+        counted(report.nodes, "node")
     );
     if total.denied > 0 {
         text += &format!("NetworkPolicies denied {} more; see `fairlead policy denials`.\n", total.denied);
@@ -107,7 +112,7 @@ fn or_none(text: &str) -> String {
 }
 
 /// Returns `None` if there are no rows.
-fn table(columns: &[&str], rows: Vec<Row>, limit: usize) -> Option<String> {
+fn table(columns: &[&str], rows: Vec<Row>, limit: usize, width: usize) -> Option<String> {
     if rows.is_empty() {
         return None;
     }
@@ -124,7 +129,33 @@ fn table(columns: &[&str], rows: Vec<Row>, limit: usize) -> Option<String> {
         lines.push(cells);
     }
     let rest = if hidden == 0 { String::new() } else { format!("and {hidden} more; --limit 0 shows all\n") };
-    Some(Aligner::default().render(&lines) + &rest)
+    Some(fit(lines, width) + &rest)
+}
+
+/// Aligns a table, and leaves columns out until it is no wider than `width`.
+fn fit(mut lines: Vec<Vec<String>>, width: usize) -> String {
+    let mut optional = OPTIONAL_COLUMNS.iter();
+    loop {
+        let text = Aligner::default().render(&lines);
+        let is_too_wide = text.lines().any(|line| line.chars().count() > width);
+        let next = optional.find_map(|name| lines[0].iter().position(|heading| heading == name));
+        let Some(column) = next.filter(|_| is_too_wide) else { return text };
+        for cells in &mut lines {
+            cells.remove(column);
+        }
+    }
+}
+
+/// Breaks a line between its words.
+fn wrap(line: &str, width: usize) -> String {
+    let mut lines: Vec<String> = Vec::new();
+    for word in line.split(' ') {
+        match lines.last_mut() {
+            Some(last) if last.len() + word.len() < width => *last += &format!(" {word}"),
+            _ => lines.push(word.to_owned()),
+        }
+    }
+    lines.join("\n") + "\n"
 }
 
 /// Returns the report as `-o json` prints it.
@@ -205,14 +236,16 @@ mod tests {
         };
         let request = GetTrafficRequest { window_seconds: 30, ..GetTrafficRequest::default() };
         let expected = [
-            "120 connection(s) to Services in about the last 30s, of which 30 failed. Counted on 2 of 3 node(s).",
+            "120 connections to Services in about the last 30s, of which 30 failed. Counted on 2 of 3 nodes.",
             "Warning: connections through n3 are missing: the agent did not answer",
             "",
             "NAMESPACE   SERVICE   PORT     CONN/S   TOTAL   REFUSED   UNANSWERED   FAILING",
             "shop        web       80/TCP   2.0      60      15        0            25%",
             "and 1 more; --limit 0 shows all",
         ];
-        assert_eq!(Vec::from_iter(text(&request, &report, 1).lines()), expected);
+        assert_eq!(Vec::from_iter(text(&request, &report, 1, usize::MAX).lines()), expected);
+        let narrow = text(&request, &report, 1, 50);
+        assert!(narrow.lines().all(|line| line.len() <= 50) && narrow.contains("FAILING"), "{narrow}");
     }
 
     #[test]

@@ -1,0 +1,14 @@
+//! Puts a number and its noun into words.
+
+use std::fmt::Display;
+
+/// Returns `1 connection` or `2 connections`.
+pub fn counted(count: impl Display, noun: &str) -> String {
+    counted_as(count, noun, &format!("{noun}s"))
+}
+
+/// Like [`counted`], for a phrase with a verb or an irregular plural.
+pub fn counted_as(count: impl Display, singular: &str, plural: &str) -> String {
+    let number = count.to_string();
+    format!("{number} {}", if number == "1" { singular } else { plural })
+}
