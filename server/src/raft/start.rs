@@ -379,12 +379,11 @@ async fn open_data_dir(
     {
         stored = snapshot.meta.last_membership;
     }
+    // After a change, an unknown name in the list may be that of a member that has been removed.
+    let has_first_members = stored.log_id().is_none_or(|entry| entry.index == 0);
     let stored: BTreeMap<_, _> = stored.membership().nodes().map(|(id, node)| (*id, node.clone())).collect();
     let names: Vec<String> = stored.values().map(|member| member.name.clone()).collect();
-    if cluster_file::added_names(&cluster, &storage.founding)
-        .iter()
-        .any(|added| !names.iter().any(|name| name == added))
-    {
+    if has_first_members && !cluster_file::added_names(&cluster, &storage.founding).is_empty() {
         let was = format!("member {} of the cluster {}", config.name, storage.founding);
         let is = format!("member {} of {cluster}", config.name);
         return Err(OpenError::Foreign { path: config.data_dir.clone(), was, is }.into());
