@@ -206,10 +206,27 @@ impl ServerPool {
         )
     }
 
-    /// Like [`Self::status`], but does not turn to another server just because this one is slow.
-    pub(super) async fn status_of_current_server(&self) -> Result<StatusResponse, Failure> {
-        let call = async |channel, request| cluster_client(channel).status(request).await;
-        self.send(StatusRequest {}, RequestKind::Sequential, call).await
+    /// Turns to a server that reaches most voters, if there is one, and returns its status. A server that is cut off would
+    /// blame all the others.
+    pub(super) async fn status_from_majority(&self) -> Result<StatusResponse, Failure> {
+        let mut status = self.status().await?;
+        let is_healthy = status.members.iter().all(|member| member.error.is_empty());
+        // That response may have come from another server than the one that gets the next request.
+        for _ in self.addresses().iter().filter(|_| !is_healthy && self.addresses().len() > 1) {
+            let call = async |channel, request| cluster_client(channel).status(request).await;
+            let Ok(current) = self.send(StatusRequest {}, RequestKind::Sequential, call).await else { break };
+            status = current;
+            if Self::reaches_majority(&status) {
+                break;
+            }
+            self.switch_to_next_server();
+        }
+        Ok(status)
+    }
+
+    pub(super) fn reaches_majority(status: &StatusResponse) -> bool {
+        let voters = || status.members.iter().filter(|member| member.voter);
+        voters().filter(|member| member.error.is_empty()).count() * 2 > voters().count()
     }
 
     /// Returns the status of the members and nodes.

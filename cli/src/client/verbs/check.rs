@@ -173,7 +173,7 @@ fn service_range(
 
 async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Value>), Failure> {
     let servers = global.session()?.servers;
-    let initial_status = servers.status().await?;
+    let initial_status = servers.status_from_majority().await?;
     let revision = initial_status.revision;
     let mut sections = cluster::evaluate(&cluster_facts::collect(global, &servers, initial_status).await?);
     // The checks must also run without a quorum.

@@ -83,27 +83,18 @@ pub async fn run(global: &GlobalOptions, args: &TopArgs) -> Result<(), Failure> 
 /// Asks for the figures. A server that is cut off from the others misses nodes, so another one is asked then.
 async fn fetch(servers: &ServerPool, request: &GetTrafficRequest) -> Result<TrafficReport, Failure> {
     let mut report = servers.traffic(request.clone()).await?;
-    for others_left in (0..servers.addresses().len()).rev() {
-        if report.uncounted_nodes.is_empty() || !is_cut_off(servers).await {
-            break;
+    if report.uncounted_nodes.is_empty() {
+        return Ok(report);
+    }
+    let Ok(status) = servers.status_from_majority().await else { return Ok(report) };
+    if !ServerPool::reaches_majority(&status) {
+        for node in &mut report.uncounted_nodes {
+            "the server that was asked has no quorum; see `fairlead status`".clone_into(&mut node.reason);
         }
-        if others_left == 0 {
-            for node in &mut report.uncounted_nodes {
-                "the server that was asked has no quorum; see `fairlead status`".clone_into(&mut node.reason);
-            }
-        } else {
-            servers.switch_to_next_server();
-            report = servers.traffic(request.clone()).await?;
-        }
+    } else if status.members.iter().any(|member| !member.error.is_empty()) {
+        report = servers.traffic(request.clone()).await?;
     }
     Ok(report)
-}
-
-/// Returns whether the server in use reaches no majority of the voters.
-async fn is_cut_off(servers: &ServerPool) -> bool {
-    let Ok(status) = servers.status_of_current_server().await else { return false };
-    let voters = || status.members.iter().filter(|member| member.voter);
-    voters().filter(|member| member.error.is_empty()).count() * 2 <= voters().count()
 }
 
 async fn keep_showing(args: &TopArgs, request: &GetTrafficRequest, servers: &ServerPool) -> Result<(), Failure> {
