@@ -204,6 +204,15 @@ impl GlobalOptions {
         config::resolve(&overrides, client_config.as_ref())
     }
 
+    /// Creates a [`Session`] for a command that changes the whole cluster unless it gets `-n`. An unset shell variable must
+    /// not select that.
+    fn scoped_session(&self) -> Result<Session, Failure> {
+        if self.namespace.as_deref() == Some("") {
+            return Err(Failure::local("the namespace is empty; name one with -n, or leave -n out"));
+        }
+        self.session()
+    }
+
     /// Creates a [`Session`]. Connections are opened on first use.
     fn session(&self) -> Result<Session, Failure> {
         let target = self.target()?;

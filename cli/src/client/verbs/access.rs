@@ -296,11 +296,7 @@ async fn list_revocations(servers: &ServerPool) -> Result<(), Failure> {
 /// # Errors
 /// Fails if no server responds or the request is rejected. Returns [`Failure::Silent`] if `can-i` is denied.
 pub async fn auth(global: &GlobalOptions, verb: AuthVerb) -> Result<(), Failure> {
-    let Session { servers, namespace, namespace_given } = global.session()?;
-    // Without -n, a binding applies to the whole cluster. An unset shell variable must not select that.
-    if global.namespace.as_deref() == Some("") {
-        return Err(Failure::local("the namespace is empty; name one with -n, or leave -n out"));
-    }
+    let Session { servers, namespace, namespace_given } = global.scoped_session()?;
     let scope = if namespace_given { namespace.clone() } else { String::new() };
     match verb {
         AuthVerb::CanI { verb, all_namespaces } => {
@@ -360,8 +356,13 @@ pub async fn user(global: &GlobalOptions, verb: UserVerb) -> Result<(), Failure>
         UserVerb::Create(args) => args,
         UserVerb::Token(verb) => return user_token(global, verb).await,
     };
-    let target = global.target()?;
-    let Session { servers, .. } = global.session()?;
+    let mut target = global.target()?;
+    let Session { servers, .. } = if args.role.is_some() { global.scoped_session()? } else { global.session()? };
+    if let Some(host) = args.host {
+        let host = if host.parse::<std::net::Ipv6Addr>().is_ok() { format!("[{host}]") } else { host };
+        let port = target.servers.first().and_then(|server| server.rsplit(':').next()).unwrap_or_default();
+        target.servers = vec![config::parse_address(&format!("{host}:{port}"))?];
+    }
     let to_failure = |error: tls::TlsError| Failure::local(error.to_string());
     let (key, certificate_request) = tls::certificate_request(&[]).map_err(to_failure)?;
     let request = IssueUserRequest {
@@ -379,12 +380,7 @@ pub async fn user(global: &GlobalOptions, verb: UserVerb) -> Result<(), Failure>
     let scope = global.namespace.clone().unwrap_or_default();
     let binding = RoleBinding { subject: format!("user:{}", args.name), role: value_name(role), namespace: scope };
     eprintln!("{}", bind(&servers, binding).await?);
-    let mut target = Target { credentials: Some(credentials), token: None, ..target };
-    if let Some(host) = args.host {
-        let host = if host.parse::<std::net::Ipv6Addr>().is_ok() { format!("[{host}]") } else { host };
-        let port = target.servers.first().and_then(|server| server.rsplit(':').next()).unwrap_or_default();
-        target.servers = vec![config::parse_address(&format!("{host}:{port}"))?];
-    }
+    let target = Target { credentials: Some(credentials), token: None, ..target };
     let mut document = config::kubeconfig(&super::kubeconfig::default_url(&target)?, &target);
     config::add_grpc_servers(&mut document, &target.servers);
     print(&to_yaml_string(&document)?)

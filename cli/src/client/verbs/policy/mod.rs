@@ -37,7 +37,7 @@ pub enum PolicyVerb {
 /// Runs `policy`.
 pub async fn run(global: &GlobalOptions, verb: PolicyVerb) -> Result<(), Failure> {
     match verb {
-        PolicyVerb::Mode(args) => mode::run(&global.session()?, &args).await,
+        PolicyVerb::Mode(args) => mode::run(&global.scoped_session()?, &args).await,
         PolicyVerb::Status { output } => status(global, output).await,
         PolicyVerb::Denials(args) => denials::run(&global.session()?, &args).await,
         PolicyVerb::Lift(args) => print(host::lift(&args).map_err(command_failure)?),
