@@ -23,7 +23,7 @@ pub struct KubeconfigArgs {
     /// their containers
     #[arg(long, conflicts_with = "url")]
     in_cluster: bool,
-    /// Write to this file, readable only by its owner, instead of standard output
+    /// Write to this file, readable only by its owner, instead of standard output; its entries for other clusters stay
     #[arg(short, long, value_name = "FILE")]
     output: Option<PathBuf>,
 }
@@ -56,7 +56,12 @@ pub async fn run(global: &GlobalOptions, args: &KubeconfigArgs) -> Result<(), Fa
         config::add_grpc_servers(&mut document, &target.servers);
     }
     match args.output.as_ref().filter(|path| path.as_os_str() != "-") {
-        Some(path) => config::write_value(path, &document)?,
+        Some(path) => {
+            if path.is_file() {
+                keep_other_entries(&mut document, &config::read_value(path).unwrap_or_default());
+            }
+            config::write_value(path, &document)?;
+        }
         None => print(&to_yaml_string(&document)?)?,
     }
     // Without TLS there is no `kubernetes` Service to suggest.
@@ -67,6 +72,18 @@ pub async fn run(global: &GlobalOptions, args: &KubeconfigArgs) -> Result<(), Fa
         );
     }
     Ok(())
+}
+
+/// Adds the clusters, users and contexts of `former` that `document` does not replace.
+fn keep_other_entries(document: &mut Value, former: &Value) {
+    for list in ["clusters", "users", "contexts"] {
+        let Some(entries) = document[list].as_array_mut() else { continue };
+        for entry in former[list].as_array().into_iter().flatten() {
+            if entries.iter().all(|new| new["name"] != entry["name"]) {
+                entries.push(entry.clone());
+            }
+        }
+    }
 }
 
 /// Returns the URL of the `kubernetes` Service. It has the ClusterIP, because a node resolves the Service's name only
@@ -112,6 +129,17 @@ pub(super) fn default_url(target: &Target) -> Result<String, Failure> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn keeps_the_entries_of_other_clusters() {
+        let entry = |name: &str, age: &str| serde_json::json!({"name": name, "age": age});
+        let config =
+            |entries: &[Value]| serde_json::json!({"clusters": entries, "users": entries, "contexts": entries});
+        let mut document = config(&[entry("fairlead", "new")]);
+        keep_other_entries(&mut document, &"not a kubeconfig".into());
+        keep_other_entries(&mut document, &config(&[entry("fairlead", "old"), entry("production", "old")]));
+        assert_eq!(document, config(&[entry("fairlead", "new"), entry("production", "old")]));
+    }
     use fairlead_proto::tls::Credentials;
     use fairlead_proto::token::UserToken;
     use fairlead_proto::v1::{Service, ServicePort, ServiceSpec};
