@@ -278,7 +278,12 @@ fn node_drain_can_be_undone_and_silent_node_fails_drain() {
         cluster.ok(&["get", "endpoints", "web", "-o", template], "").trim().to_owned()
     };
     assert_eq!(ready(), "10.244.1.11 10.244.2.12");
-    let drained = cluster.run(&["drain", "node", "node1", "--grace", "60s"], "");
+    for arguments in [&["drain", "node", "node1"][..], &["drain", "--force", "pod", "web-1", "none"]] {
+        let refused = cluster.run(arguments, "");
+        assert_eq!(refused.status.code(), Some(1), "{}", combined_output(&refused));
+        assert_eq!(ready(), "10.244.1.11 10.244.2.12");
+    }
+    let drained = cluster.run(&["drain", "node", "node1", "--grace", "60s", "--force"], "");
     let text = combined_output(&drained);
     // All pods are on this node, so it may still receive traffic and the drain cannot succeed.
     assert_eq!(drained.status.code(), Some(1), "{text}");

@@ -24,6 +24,7 @@ use std::time::Duration;
 
 /// Maximum number of attempts to update a node when concurrent writes conflict.
 const MAX_ATTEMPTS: u32 = 8;
+const ON_SAME_NODE: &str = " on the same node (its traffic policy is Local)";
 /// Time for a new owner to start announcing after it has programmed the change, and for each further address. Nodes
 /// pace their announcements, by default at 40 a second.
 const ANNOUNCEMENT_TIME: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(25));
@@ -82,8 +83,9 @@ pub async fn run(global: &GlobalOptions, args: &DrainArgs) -> Result<(), Failure
     if args.undo {
         return drain.undo(&nodes, args.timeout).await;
     }
+    let leaving = drain.find_pods(&pods, &nodes).await?;
     if !args.force {
-        drain.check(&pods, &nodes).await?;
+        drain.require_other_endpoints(&leaving).await?;
     }
     drain.run(&pods, &nodes, args.timeout).await
 }
@@ -94,8 +96,8 @@ struct Drain<'a> {
 }
 
 impl Drain<'_> {
-    /// Fails if a target does not exist, or if a Service would have no endpoint left.
-    async fn check(&self, pods: &[&str], nodes: &[&str]) -> Result<(), Failure> {
+    /// Returns the pods to drain. Fails if a target does not exist.
+    async fn find_pods(&self, pods: &[&str], nodes: &[&str]) -> Result<BTreeSet<PodName>, Failure> {
         let mut leaving = BTreeSet::new();
         for &name in pods {
             self.session.get_object(&Key::new(Kind::Pod, self.session.namespace.as_str(), name)).await?;
@@ -105,14 +107,26 @@ impl Drain<'_> {
             self.session.get_object(&Key::new(Kind::Node, "", name)).await?;
             leaving.extend(self.pods_on_node(name).await?);
         }
+        Ok(leaving)
+    }
+
+    /// Fails if the clients of a Service would have no endpoint left.
+    async fn require_other_endpoints(&self, leaving: &BTreeSet<PodName>) -> Result<(), Failure> {
         let mut failures = Vec::new();
         for namespace in leaving.iter().map(|(namespace, _)| namespace).collect::<BTreeSet<_>>() {
             let filter = Filter { namespace: namespace.clone(), chunk_size: DEFAULT_CHUNK_SIZE, ..Filter::default() };
+            let mut local = self.session.list_stored(&SERVICES, &filter).await?;
+            local.retain(|object| {
+                let spec = object.as_service().and_then(|service| service.spec.as_ref());
+                spec.is_some_and(|spec| spec.is_internal_traffic_local())
+            });
             for record in self.session.list_stored(&ENDPOINTS, &filter).await? {
-                if record.as_endpoints().is_some_and(|record| loses_last_endpoint(record, &leaving)) {
+                let is_local = local.iter().any(|service| service.metadata().name == record.metadata().name);
+                if record.as_endpoints().is_some_and(|record| loses_last_endpoint(record, leaving, is_local)) {
+                    let qualifier = if is_local { ON_SAME_NODE } else { "" };
                     failures.push(Failure::local(format!(
-                        "service {} has no other ready endpoint, so nothing was changed; start another replica, or pass \
-                         --force",
+                        "service {} has no other ready endpoint{qualifier}, so nothing was changed; start another \
+                         replica, or pass --force",
                         record.key().path()
                     )));
                 }
@@ -314,11 +328,12 @@ fn drained_endpoints<'a>(record: &'a Endpoints, drained: &BTreeSet<PodName>) -> 
     record.endpoints.iter().filter(move |endpoint| drained.contains(&(namespace.to_owned(), endpoint.pod_name.clone())))
 }
 
-/// A backup endpoint counts, because it takes over.
-fn loses_last_endpoint(record: &Endpoints, leaving: &BTreeSet<PodName>) -> bool {
+/// A backup endpoint counts, because it takes over. If `is_local`, only endpoints on the same node replace each other.
+fn loses_last_endpoint(record: &Endpoints, leaving: &BTreeSet<PodName>, is_local: bool) -> bool {
     let can_serve = |endpoint: &&Endpoint| (endpoint.ready || endpoint.standby) && !endpoint.terminating;
-    let lost = drained_endpoints(record, leaving).filter(can_serve).count();
-    lost > 0 && lost == record.endpoints.iter().filter(can_serve).count()
+    let lost: Vec<&Endpoint> = drained_endpoints(record, leaving).filter(can_serve).collect();
+    let staying: Vec<&Endpoint> = record.endpoints.iter().filter(can_serve).filter(|it| !lost.contains(it)).collect();
+    lost.iter().any(|lost| !staying.iter().any(|other| !is_local || other.node_name == lost.node_name))
 }
 
 /// Returns the addresses of a Service with the `Local` policy that have left the node of a drained pod.
@@ -384,7 +399,7 @@ fn describe_pods_in_use(service: &Service, record: &Endpoints, drained: &BTreeSe
     let has_ready_endpoint = record.endpoints.iter().any(|endpoint| endpoint.ready);
     let all_have = |traffic| in_use.iter().all(|endpoint| local_traffic(service, &endpoint.node_name) == traffic);
     let is_local = has_ready_endpoint && !all_have(LocalTraffic::None);
-    let qualifier = if is_local { " on the same node (its traffic policy is Local)" } else { "" };
+    let qualifier = if is_local { ON_SAME_NODE } else { "" };
     let hint = if is_local && all_have(LocalTraffic::OnlyNodePorts) && !in_use.iter().any(|endpoint| endpoint.ready) {
         ", but only through that node's NodePort; other nodes announce the LoadBalancer addresses"
     } else {
@@ -398,6 +413,26 @@ fn describe_pods_in_use(service: &Service, record: &Endpoints, drained: &BTreeSe
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_an_endpoint_that_the_clients_can_use_replaces_another() {
+        let ready = |pod: &str, node: &str| Endpoint {
+            pod_name: pod.into(),
+            node_name: node.into(),
+            ready: true,
+            ..Endpoint::default()
+        };
+        let endpoints = vec![ready("a", "n1"), ready("b", "n2"), ready("c", "n2")];
+        let record = Endpoints { endpoints, ..Endpoints::default() };
+        let loses = |pods: &[&str], is_local| {
+            let leaving = pods.iter().map(|pod| (String::new(), (*pod).to_owned())).collect();
+            loses_last_endpoint(&record, &leaving, is_local)
+        };
+        assert!(!loses(&["a", "b"], false));
+        assert!(loses(&["a", "b", "c"], false));
+        assert!(loses(&["a"], true));
+        assert!(!loses(&["b"], true));
+    }
     use fairlead_proto::v1::{Node, ObjectMeta, ServicePort, ServiceSpec};
 
     fn endpoint(pod: &str, node: &str, ready: bool) -> Endpoint {

@@ -37,8 +37,13 @@ pub async fn run(global: &GlobalOptions, args: &MoveArgs) -> Result<(), Failure>
         return Err(Failure::local("name a Service, as in `fairlead move service/web`"));
     }
     let session = global.session()?;
+    let key_of = |name: &str| Key::new(Kind::Service, session.namespace.as_str(), name);
+    // A misspelt name must not leave the command half done.
     for (_, name) in &targets.named {
-        let key = Key::new(Kind::Service, session.namespace.as_str(), name.as_str());
+        session.get_object(&key_of(name)).await?;
+    }
+    for (_, name) in &targets.named {
+        let key = key_of(name);
         let revision = request_move(&session, &key, args.to.as_deref().unwrap_or_default()).await?;
         programmed::wait(&session, revision, args.timeout).await?;
         let moved = session.get_object(&key).await?;

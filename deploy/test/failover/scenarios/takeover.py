@@ -173,7 +173,7 @@ def local_drain(lab):
     expect_served_by(lab, "new connections reach the other pod, with the client's address", loads, other)
     lab.expect("established connections continue", [line for connection in held for line in connection.problems()])
     # It exits with 1, because the last pod still gets new connections.
-    lab.cluster.cli("drain", "pod", f"web-{other.name}", "--grace=10m", check=False)
+    lab.cluster.cli("drain", "pod", f"web-{other.name}", "--grace=10m", "--force", check=False)
     lab.wait_until_programmed("public")
     lab.expect_reachable_from_scratch("with the last pod draining", addresses)
     lab.expect("they still continue", [line for connection in held for line in connection.problems()])
