@@ -185,11 +185,13 @@ mishap_nat() {
   succeeds flh2 "iptables -t nat -A $rule"
   # At the second attempt, the host reaches itself at the public address.
   for flag in --behind-nat ""; do
-    succeeds flh1 "fairlead init --address 203.0.113.7 $flag && fairlead init --address 203.0.113.7"
+    succeeds flh1 "fairlead init --address 203.0.113.7 $flag"
+    succeeds flh1 'fairlead init --address 203.0.113.7'
     read_tokens
     succeeds flh2 "fairlead join $node_token && grep 203.0.113.7 /etc/fairlead/agent.toml"
     succeeds flh1 'fairlead expose port 8080 --name web --port 80'
     succeeds flh2 'curl -sSf -m 5 http://web/ && fairlead leave'
+    succeeds flh1 'fairlead init --address 10.77.0.11 && fairlead member list | grep 10.77.0.11:7401'
     succeeds flh1 "fairlead leave --force && iptables -t nat -A $rule"
   done
   succeeds flh1 'nft delete table ip nat'

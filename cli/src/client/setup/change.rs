@@ -33,11 +33,23 @@ pub(super) struct Request<'a> {
     pub servers: Vec<String>,
     /// Whether this machine replaces the one from which its disk comes.
     pub is_moved: bool,
+    /// Whether `--address` is that of a NAT device.
+    pub is_behind_nat: bool,
+    /// Whether a restore may replace the only server while it runs.
+    pub is_forced: bool,
 }
 
 impl<'a> Request<'a> {
     pub fn new(host: &'a HostArgs) -> Self {
-        Self { host, is_server: None, token: None, servers: Vec::new(), is_moved: false }
+        Self {
+            host,
+            is_server: None,
+            token: None,
+            servers: Vec::new(),
+            is_moved: false,
+            is_behind_nat: false,
+            is_forced: false,
+        }
     }
 
     /// Returns the servers that the command names.
@@ -59,8 +71,9 @@ pub(super) async fn run(
     anyhow::ensure!(request.is_moved || !is_other_machine, machine::ADVICE);
     let servers = merge_servers(request.named_servers(), &known_servers(&installed));
     let mut plan = current.clone();
-    let address = choose_address(&mut plan, request.host, &addresses::read()?, &servers)?;
-    let has_moved = record.replaced.iter().chain([&current]).any(|earlier| earlier.address != plan.address);
+    let address = choose_addresses(&mut plan, request, &servers)?;
+    let has_moved =
+        record.replaced.iter().chain([&current]).any(|earlier| earlier.peer_address() != plan.peer_address());
     let contact = match plan.server.as_mut().filter(|_| has_moved && request.token.is_none()) {
         // The others may have moved too. They then serve nobody until this server has found them.
         Some(server) if !request.servers.is_empty() => {
@@ -103,13 +116,13 @@ pub(super) async fn run(
     };
     let has_work =
         joins_as_server || contact.needs_certificate || !openings.is_empty() || program::is_outdated(&record);
-    if is_other_machine && !request.host.dry_run {
-        machine::forget(&installed.agent.data_dir())?;
-    }
     if plan == current && record.replaced.is_empty() && !has_work && !is_other_machine {
         return confirm_membership(&installed).await.map(|()| None);
     }
     program::require_same_build(program::in_use(&record))?;
+    if is_other_machine && !request.host.dry_run {
+        machine::forget(&installed.agent.data_dir())?;
+    }
     record.openings.extend(openings);
     let is_promotion = current.server.is_none() && plan.server.is_some();
     record.replaced.push(current);
@@ -133,12 +146,13 @@ fn peer_address_of(grpc_address: &str) -> String {
 /// Makes this host the only server of its cluster, with the data of a backup. Returns what that backup holds.
 pub(super) async fn restore(
     global: &GlobalOptions,
-    args: &HostArgs,
+    request: &Request<'_>,
     backup: Restore,
     mut record: Record,
     current: Plan,
 ) -> anyhow::Result<SavedCluster> {
     let installed = Installed::read()?;
+    let args = request.host;
     let saved = backup.read()?;
     let trusted = read_small_file(&installed.agent.data_dir().join("ca.pem")).unwrap_or_default();
     anyhow::ensure!(
@@ -152,16 +166,21 @@ pub(super) async fn restore(
     // After an interrupted restore, the server that answers is the restored one.
     let is_resumed = record.restore.is_some() && answering.as_ref().is_some_and(|it| it.server == current.name);
     if let Some(cluster) = answering.filter(|_| !is_resumed) {
-        anyhow::bail!(
-            "the server {} is running, so nothing was changed; to discard every change since the backup, first run \
-             `systemctl stop {}` on all servers",
-            cluster.server,
-            SERVER.unit
+        let is_only_server = cluster.server == current.name && cluster.members.len() == 1;
+        let advice = if is_only_server {
+            "pass --force".to_owned()
+        } else {
+            format!("first run `systemctl stop {}` on all servers", SERVER.unit)
+        };
+        anyhow::ensure!(
+            is_only_server && request.is_forced,
+            "the server {} is running, so nothing was changed; to discard every change since the backup, {advice}",
+            cluster.server
         );
     }
 
     let mut plan = current.clone();
-    let address = choose_address(&mut plan, args, &addresses::read()?, &servers)?;
+    let address = choose_addresses(&mut plan, request, &servers)?;
     plan.other_servers.clear();
     let server = plan.server.get_or_insert_with(|| ServerPlan::new(preflight::choose_dns_port(address.ip)));
     server.founding_address = None;
@@ -183,7 +202,24 @@ pub(super) async fn restore(
     Ok(saved)
 }
 
-/// Applies `--address` to the plan, or else the earlier choice to the addresses that the host has now.
+/// Applies `--address` to the plan. On the first server, it can be the address of a NAT device.
+fn choose_addresses(plan: &mut Plan, request: &Request<'_>, servers: &[String]) -> anyhow::Result<HostAddress> {
+    let all = addresses::read()?;
+    let (is_first, former) = (plan.is_first(), plan.peer_address());
+    let public = match request.host.address.as_deref() {
+        Some(flag) if is_first && !plan.is_public_address(flag) => {
+            addresses::public(&all, Some(flag), request.is_behind_nat)?
+        }
+        _ => plan.public_address(),
+    };
+    if let Some(server) = plan.server.as_mut().filter(|server| server.public_address != public) {
+        server.public_address = public;
+        server.founding_address.get_or_insert(former);
+    }
+    choose_address(plan, request.host, &all, servers)
+}
+
+/// Applies an `--address` of this host to the plan, or else the earlier choice to the addresses that the host has now.
 fn choose_address(
     plan: &mut Plan,
     args: &HostArgs,
@@ -201,7 +237,7 @@ fn choose_address(
         (_, AddressChoice::Unknown, Some(kept)) if automatic().is_ok_and(|chosen| chosen == kept) => (choice, kept),
         (_, AddressChoice::Unknown, Some(kept)) => (AddressChoice::Fixed, kept),
         (_, earlier, Some(kept)) => (earlier, kept),
-        (_, AddressChoice::Fixed, None) => anyhow::bail!(
+        (_, AddressChoice::Fixed, None) if plan.public_address().is_none() => anyhow::bail!(
             "this host no longer has the address {} that it was set up with; pass --address with the new one, or \
              --address auto",
             plan.address

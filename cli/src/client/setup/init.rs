@@ -32,7 +32,7 @@ pub struct InitArgs {
     /// if that overlaps a network of this host]
     #[arg(long, value_name = "CIDR[,CIDR]")]
     service_cidr: Option<Cidrs>,
-    /// DNS zone of the cluster [default: the backup's, or cluster.local]
+    /// DNS zone of the cluster; a backup brings its own [default: cluster.local]
     #[arg(long, value_name = "DOMAIN")]
     cluster_domain: Option<String>,
     /// Range of NodePorts; it cannot be changed later [default: 30000-32767]
@@ -54,6 +54,9 @@ pub struct InitArgs {
     /// Only test the backup, on a spare host: serve its objects, but program no rules and announce no addresses
     #[arg(long, requires = "restore")]
     trial: bool,
+    /// Restore although this host, the only server, is running; every change since the backup is discarded
+    #[arg(long, requires = "restore", conflicts_with = "trial")]
+    force: bool,
     /// Accept an --address that belongs to a NAT device in front of this host, even if this host cannot reach itself there
     #[arg(long, requires = "address")]
     behind_nat: bool,
@@ -70,6 +73,8 @@ pub async fn run(global: &GlobalOptions, args: &InitArgs) -> anyhow::Result<()> 
     let earlier = preflight::earlier_set_up(&args.host, args.restore.is_none())?;
     let mut saved = None;
     let restore = args.restore.as_deref().map(|file| Restore::new(file, &args.identity)).transpose()?;
+    let request =
+        change::Request { is_behind_nat: args.behind_nat, is_forced: args.force, ..change::Request::new(&args.host) };
     match (earlier, restore) {
         (Some((record, plan)), Some(backup)) if record.phase == Phase::Complete => {
             anyhow::ensure!(
@@ -77,11 +82,11 @@ pub async fn run(global: &GlobalOptions, args: &InitArgs) -> anyhow::Result<()> 
                 "a trial needs a host of its own, so nothing was changed; use a spare host, or run `fairlead leave` first"
             );
             require_unchanged("--cluster-domain", args.cluster_domain.as_deref(), &plan.cluster_domain)?;
-            saved = Some(change::restore(global, &args.host, backup, record, plan).await?);
+            saved = Some(change::restore(global, &request, backup, record, plan).await?);
         }
         (Some((record, plan)), None) if record.phase == Phase::Complete => {
             args.require_same_cluster(&plan)?;
-            change::run(global, &change::Request::new(&args.host), record, plan).await?;
+            change::run(global, &request, record, plan).await?;
             if args.pod_network().is_some() {
                 eprintln!(
                     "The cluster exists already; turn its pod network on or change it with `fairlead network enable`."

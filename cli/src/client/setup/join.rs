@@ -64,8 +64,8 @@ pub async fn run(global: &GlobalOptions, args: &JoinArgs) -> anyhow::Result<()> 
                 is_server: role,
                 token: given.as_ref(),
                 servers,
-                host: &args.host,
                 is_moved: args.moved,
+                ..change::Request::new(&args.host)
             };
             let Some(plan) = change::run(global, &request, record, plan).await? else { return Ok(()) };
             plan

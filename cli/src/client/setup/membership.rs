@@ -33,7 +33,7 @@ pub async fn examine_member(installed: &Installed, servers: &[String]) -> anyhow
     let other_servers: Vec<String> =
         others.filter(|other| other.reachable).map(|other| other.grpc_address.clone()).collect();
     let mut member = None;
-    if may_remove_member(&cluster, is_own_address)? {
+    if may_remove_member(&cluster, |ip| is_own_address(ip) || is_public_address(ip))? {
         // This host's server stops when it is removed, so its response could be lost.
         member = OwnIdentity::member(installed, &other_servers)?.map(|own| OwnIdentity { name: cluster.name, ..own });
     }
@@ -64,6 +64,12 @@ fn may_remove_member(cluster: &ClusterDescription, is_own: fn(IpAddr) -> bool) -
         down.join(", ")
     );
     Ok(true)
+}
+
+/// Returns whether `ip` leads to this host through NAT. It does not lead to a copy of the host.
+fn is_public_address(ip: IpAddr) -> bool {
+    let plan = super::record::Record::load().ok().flatten().and_then(|record| record.plan);
+    plan.is_some_and(|plan| plan.public_address() == Some(ip) && is_own_address(plan.address))
 }
 
 pub fn is_own_address(ip: IpAddr) -> bool {
