@@ -45,9 +45,8 @@ def totals(case, service):
     """Returns the series of a Service in n1's metrics, as {port or "port reason": value}."""
     with case.n1.entered():
         text = request(with_port(case.n1.ip[4], AGENT_METRICS_PORT), "/metrics")
-    series = (
-        rf'^fairlead_service_\w+{{namespace="default",service="{service}",port="(.*?)"(?:,reason="(\w+)")?}} (\d+)$'
-    )
+    name = "fairlead_service_connection(?:s|_failures)_total"
+    series = rf'^{name}{{namespace="default",service="{service}",port="(.*?)"(?:,reason="(\w+)")?}} (\d+)$'
     found = Counter()
     for port, reason, value in re.findall(series, text, re.MULTILINE):
         found[f"{port} {reason}".strip()] = int(value)
