@@ -59,6 +59,8 @@ pub(super) struct Verdicts {
     sources: IpNet,
     /// For each target, the rule that forbids it.
     targets: BTreeMap<Target, Option<String>>,
+    /// The subnets of this host's containers. The verdict for a target there says nothing about other hosts.
+    local_subnets: Vec<IpNet>,
     /// Whether the targets that were not evaluated count as forbidden.
     forbids_others: bool,
     forbids_dns: bool,
@@ -75,16 +77,21 @@ impl Verdicts {
     fn request_rules(&self) -> Vec<String> {
         let is_exception = |rule: &Option<String>| rule.is_some() != self.forbids_others;
         let port = |(protocol, address): &Target| format!("-p {} --dport {}", protocol.name(), address.port());
-        let excepted: BTreeSet<String> =
-            self.targets.iter().filter(|(_, rule)| is_exception(rule)).map(|(target, _)| port(target)).collect();
         let (sources, default) = (self.sources, verdict(self.forbids_others));
-        let mut rules = Vec::new();
-        for (target, _) in
-            self.targets.iter().filter(|(target, rule)| !is_exception(rule) && excepted.contains(&port(target)))
+        let excepted_range = |target: &Target| match self.local_subnets.iter().find(|net| net.contains(&target.1.ip()))
         {
+            Some(subnet) => format!("-d {subnet} {}", port(target)),
+            None => port(target),
+        };
+        let exceptions = self.targets.iter().filter(|(_, rule)| is_exception(rule));
+        let excepted: BTreeSet<String> = exceptions.map(|(target, _)| excepted_range(target)).collect();
+        let is_covered =
+            |target: &Target| excepted.contains(&port(target)) || excepted.contains(&excepted_range(target));
+        let mut rules = Vec::new();
+        for (target, _) in self.targets.iter().filter(|(target, rule)| !is_exception(rule) && is_covered(target)) {
             rules.push(format!("-s {sources} -d {} {} -j {default}", target.1.ip(), port(target)));
         }
-        rules.extend(excepted.iter().map(|port| format!("-s {sources} {port} -j {}", verdict(!self.forbids_others))));
+        rules.extend(excepted.iter().map(|range| format!("-s {sources} {range} -j {}", verdict(!self.forbids_others))));
         rules.push(format!("-s {sources} -j {default}"));
         rules
     }
@@ -98,10 +105,7 @@ impl Verdicts {
 pub(super) fn evaluate(inputs: &Inputs, context: &Context, rules: &Ruleset) -> Vec<Verdicts> {
     let named = rules.source_networks();
     let mut all = Vec::new();
-    for address in &context.network.addresses {
-        let name = context.network.name(address.interface);
-        let Some(bridge) = name.filter(|name| inputs.bridges.contains(*name)) else { continue };
-        let subnet = address.net.trunc();
+    for (bridge, subnet) in bridge_subnets(inputs, context) {
         let is_part = |net: &&IpNet| **net != subnet && subnet.contains(*net);
         let mut parts: Vec<IpNet> = named.iter().filter(is_part).copied().take(MAX_SOURCES).collect();
         parts.sort_by_key(|net| std::cmp::Reverse(net.prefix_len()));
@@ -113,6 +117,13 @@ pub(super) fn evaluate(inputs: &Inputs, context: &Context, rules: &Ruleset) -> V
         }
     }
     all
+}
+
+fn bridge_subnets<'a>(inputs: &'a Inputs, context: &'a Context) -> impl Iterator<Item = (&'a str, IpNet)> {
+    context.network.addresses.iter().filter_map(|address| {
+        let bridge = context.network.name(address.interface).filter(|name| inputs.bridges.contains(*name))?;
+        Some((bridge, address.net.trunc()))
+    })
 }
 
 fn judge(bridge: &str, sources: IpNet, inputs: &Inputs, context: &Context, rules: &Ruleset) -> Verdicts {
@@ -156,7 +167,8 @@ fn judge(bridge: &str, sources: IpNet, inputs: &Inputs, context: &Context, rules
     };
     let mut ranges = inputs.pod_ranges.iter().filter(|range| is_same_family(range.addr()) && !range.contains(&sources));
     let forbids_tunnel = forbids_others && ranges.any(escapes_to);
-    Verdicts { bridge: bridge.to_owned(), sources, targets, forbids_others, forbids_dns, forbids_tunnel }
+    let local_subnets = bridge_subnets(inputs, context).map(|(_, subnet)| subnet).collect();
+    Verdicts { bridge: bridge.to_owned(), sources, targets, local_subnets, forbids_others, forbids_dns, forbids_tunnel }
 }
 
 /// Returns the chain of each family that needs one.
