@@ -98,11 +98,11 @@ pub(crate) async fn watch(engines: EngineLink, shared: Arc<SharedView>, reporter
         if let Some(text) = disk.run_async(|| read_text(RESOLV_CONF)).await {
             let (containers, host) = (known.as_deref().unwrap_or_default(), HostSearch::parse(&text));
             let (condition, neighbors) = shared.with_view(|view| clashes::find(containers, &host, view));
-            reporter.set_or_remove(SERVICE_NAMES_VISIBLE, condition);
             let directory = state_dir.clone();
             if let Some(Err(error)) = disk.run_async(move || save_neighbors(&directory, &neighbors)).await {
                 tracing::debug!(%error, "cannot save the names that containers share with Services");
             }
+            reporter.set_or_remove(SERVICE_NAMES_VISIBLE, condition);
         }
         tokio::time::sleep(CHECK_PAUSE).await;
     }

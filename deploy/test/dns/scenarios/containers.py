@@ -92,7 +92,7 @@ def neighbours(lab, engine_type):
     lab.expect_check("warns of the shared name", 0, "SharedWithService")
     if engine_type is Docker:
         engine.cli("kill", "db")
-        said = lab.n1.run(*inside, "/bin/busybox", "wget", "-T3", "-O-", "http://db", check=False).output
-        lab.expect("the Service does not stand in for the stopped container", differs("bad address" in said, True))
+        said = lab.n1.run(*inside, "/bin/busybox", "wget", "-O-", "http://db", check=False).output
+        lab.expect("the Service does not stand in for the stopped container", [] if "bad address" in said else [said])
         del names["db"]
         lab.eventually("its full name works", lambda: lab.lookup_problems([*inside, "/tools/lookup-musl"], names, 3))
