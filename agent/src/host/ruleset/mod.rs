@@ -242,7 +242,9 @@ impl Ruleset {
             if !outcome.rewrites.is_empty() || culprits.len() == MAX_CULPRITS {
                 break;
             }
-            maybe_untracked |= outcome.may_untrack;
+            // The pod network untracks only its tunnel's packets, and those are not forwarded.
+            let is_for_tunnel = hook == Hook::Forward && table.name == crate::kernel::catalog::PODS_TABLE;
+            maybe_untracked |= outcome.may_untrack && !is_for_tunnel;
             if outcome.is_blocked() && !base.nat {
                 let blocked = Blocked { table, chain, base, outcome: &outcome, packet };
                 culprits.push(Culprit { rule: blocked.description(), fix: blocked.fix() });
