@@ -96,9 +96,9 @@ class SandboxJob(Job):
     def start(self, settings: Settings, output: Path, cpu: int) -> int:
         tools = settings.tools.get(self.suite.name)
         download = self.definition.download
-        # A guest has no network.
-        if download and not settings.in_vm:
-            tools = download.fetch()
+        if download:
+            # A guest has no network, and uses what its host has fetched.
+            tools = Path(os.environ["FAIRLEAD_DOWNLOAD"]) if settings.in_vm else download.fetch()
             if not tools:
                 raise Failure(f"{download.description} could not be fetched")
         with output.open("w") as file:
@@ -141,6 +141,11 @@ class VmJob(SandboxJob):
         # The kernel and its processes take turns, and handing over between CPUs is slow.
         command = ["taskset", "--cpu-list", cpu, DEPLOY / "vm" / self.definition.vm_script]
         command += [*self.definition.vm_flags, "-m", "2G", "-t", VM_SECONDS, "-w", output.parent, "--"]
+        if download := self.definition.download:
+            fetched = download.fetch()
+            if not fetched:
+                raise Failure(f"{download.description} could not be fetched")
+            command += ["env", f"FAIRLEAD_DOWNLOAD={fetched}"]
         # The guest starts in the same directory, where it finds the module.
         command += [sys.executable, "-B", "-m", self.module, settings.binary, "--in-vm", output]
         command += ["--only", self.name, f"--timeout={settings.timeout}", *settings.guest_flags]
