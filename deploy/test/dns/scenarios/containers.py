@@ -1,6 +1,5 @@
 """Docker and Podman containers that take their name servers from the host."""
 
-from deploy.harness.case import differs
 from deploy.harness.sandbox import TOOLS_ROOT
 from deploy.test.dns.lab import full_name, scenario
 from deploy.test.dns.scenarios.outages import start_and_wait
