@@ -2,7 +2,6 @@
 
 import json
 
-from deploy.harness.case import differs
 from deploy.harness.objects import SERVICE_PORT, policy_manifest
 from deploy.harness.sandbox import BINARY
 from deploy.harness.suite import MODES
@@ -12,17 +11,17 @@ from deploy.test.hosts.engines import CONTAINER_PORT
 from deploy.test.hosts.profiles.pod_network import start
 from deploy.test.hosts.traffic import flows, send
 
-# Each release with the data plane that `--mode auto` selects there.
-RELEASES = {11: ("bullseye", "iptables"), 13: ("trixie", "nftables")}
+# Each release with the data plane that `--mode auto` selects there, and the one for a kernel without IPVS.
+RELEASES = {11: ("bullseye", "ipvs", "iptables"), 13: ("trixie", "nftables", "nftables")}
 
 
 def tour(case):
     pods = start(case, None)
     said = case.n1.run(BINARY, "check", "--pre", check=False).stdout.splitlines()
     case.expect("check --pre misses no feature", [line for line in said if "will have no" in line])
-    case.expect(
-        "it names the data plane", differs([case.mode in line for line in said if "--mode auto)" in line], [True])
-    )
+    if case.in_vm:
+        (choice,) = [line for line in said if "--mode auto)" in line]
+        case.expect("it names the data plane", [] if case.mode in choice.lower() else [choice])
     case.expect_traffic("Services and pods", pods.paths())
     case.expect_node_dns("names", pods.hosts["web"])
     expect_counted(pods)
@@ -64,8 +63,12 @@ def expect_policy(pods):
     case.expect_traffic("without it", pods.paths())
 
 
-for number, (release, mode) in RELEASES.items():
-    others = {other: f"Debian {number} gets {mode} mode" for other in MODES if other != mode}
-    profile(f"debian-{number}-tools", f"all features with Debian {number}'s nft", others, nft_suite=release)(tour)
-    profile(f"debian-{number}", f"the same in Debian {number}'s kernel", others, nft_suite=release)(tour)
+def all_but(mode):
+    return {other: f"this host gets {mode} mode" for other in MODES if other != mode}
+
+
+for number, (release, mode, fallback) in RELEASES.items():
+    summary = f"all features with Debian {number}'s nft"
+    profile(f"debian-{number}-tools", summary, all_but(fallback), nft_suite=release)(tour)
+    profile(f"debian-{number}", f"the same in Debian {number}'s kernel", all_but(mode), nft_suite=release)(tour)
     in_debian_kernel(f"debian-{number}", release=release)
