@@ -396,9 +396,11 @@ live_through_seed() {
 
 # With the units that repair the file switched off, names really stop resolving.
 expect_check_to_notice_lost_names() {
+  local offered=$upstream
+  [ $((leases % 2)) = 0 ] || offered=$vpn_upstream
   step "check while names do not resolve"
   succeeds flh3 "systemctl mask -q --runtime --now fairlead-dns-refresh.path fairlead-dns-refresh.service
-    echo nameserver $upstream > /etc/resolv.conf; ! getent hosts hello && ! fairlead check"
+    echo nameserver $offered > /etc/resolv.conf; ! getent hosts hello && ! fairlead check"
   succeeds flh3 'systemctl unmask -q --runtime fairlead-dns-refresh.path fairlead-dns-refresh.service; fairlead dns install'
   expect_working_cluster
   held "it fails, until the resolver is set up again"
