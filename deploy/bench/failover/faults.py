@@ -117,7 +117,7 @@ def owner_dies(testbed: Testbed, figures: Figures, leads: bool) -> None:
     event = "address owner dies" + (", with the leader" if leads else "")
     gaps = gap(results, end)
     # The target applies to the first program after Fairlead.
-    figures.add(Figure(event, "gap (s)", ratio_at_most=1.5), {"keepalived tuned": gaps["keepalived tuned"]} | gaps)
+    figures.add(Figure(event, "gap (s)", ratio_at_most=1.0), {"keepalived tuned": gaps["keepalived tuned"]} | gaps)
     figures.add(Figure(event, "failed connections", 0), failed(results))
     testbed.wait_until_healthy()
 
