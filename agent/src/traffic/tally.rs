@@ -342,7 +342,7 @@ mod tests {
             let counted =
                 flow.read(seconds, &[(Attempt, 30 * seconds, seconds), (Answer, 30 * seconds - 2, seconds)])[2];
             let Flow { client, frontend, endpoint, .. } = *flow.tally.flows.keys().next().unwrap();
-            // One is lost, and one is under way at each reading.
+            // The handshake from port 1 never completes. Each reading also sees a new one that is still in progress.
             let listed =
                 [1, now].map(|port| Handshake { client: (client, port).into(), frontend, endpoint: endpoint.unwrap() });
             let stuck = flow.tally.take_stuck(&listed, flow.start + Duration::from_secs(seconds));

@@ -23,7 +23,7 @@ use std::net::{IpAddr, SocketAddr};
 
 /// Maximum number of endpoints that the rules are evaluated for.
 const MAX_TARGETS: usize = 128;
-/// Maximum number of parts of one bridge's subnet that are told apart.
+/// Maximum number of source CIDRs per bridge for which the rules are evaluated separately.
 const MAX_SOURCES: usize = 32;
 /// A rule that blocks this port of another node is taken to block whatever it does not name.
 const UNUSED_PORT: u16 = 9;
