@@ -36,9 +36,12 @@ pub const ALL: [(&str, &str); 28] = [
 const FAILOVER: [(&str, &str); 3] =
     [("PoolAddressTwice", "pools"), ("OwnerNeverYields", "owners"), ("SilenceIsDeath", "silence")];
 
+/// A released name whose bug cannot be injected: openraft has no way to let a restarted leader resume its term.
+const RETIRED: &str = "LeaderRestore";
+
 /// Returns the name of every mutant and of its scenario.
 pub fn all() -> impl Iterator<Item = (&'static str, &'static str)> {
-    ALL.into_iter().chain(FAILOVER)
+    ALL.into_iter().chain(FAILOVER).filter(|(name, _)| *name != RETIRED)
 }
 
 #[cfg(test)]
@@ -52,7 +55,7 @@ mod tests {
         let names =
             bodies.flat_map(str::lines).map(str::trim).filter(|line| line.ends_with(',') && !line.starts_with("//"));
         let mut defined: Vec<&str> = names.map(|line| line.trim_end_matches(',')).collect();
-        let mut covered: Vec<&str> = all().map(|(name, _)| name).collect();
+        let mut covered: Vec<&str> = all().map(|(name, _)| name).chain([RETIRED]).collect();
         defined.sort_unstable();
         covered.sort_unstable();
         assert_eq!(covered, defined);

@@ -34,7 +34,7 @@ pub enum Mutant {
     AckBeforeWrite,
     /// Writes are not synced to disk.
     NoSync,
-    /// A restarted leader resumes leadership in the same term.
+    /// A restarted leader resumes leadership in the same term. This has no effect, because openraft cannot do that.
     LeaderRestore,
     /// A write ignores its revision precondition.
     BlindCas,

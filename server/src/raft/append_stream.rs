@@ -3,14 +3,18 @@
 use crate::raft::connections::Connection;
 use crate::raft::network::{AppendResult, decode_append_response, network_error, status_to_rpc_error};
 use crate::raft::rate::{MIN_SAMPLE_BYTES, Rate};
-use fairlead_proto::internal::v1::AppendResponse;
+use crate::storage::with_batch_bytes;
+use fairlead_proto::internal::v1::{AppendRequest, AppendResponse};
 use fairlead_proto::lock::MutexExt as _;
+use futures::stream::{self, BoxStream, Stream, StreamExt as _};
+use prost::Message as _;
 use std::collections::VecDeque;
 use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex};
+use std::task::{Poll, ready};
 use std::time::Duration;
 use tokio::time::Instant;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio_util::sync::CancellationToken;
 
 /// A batch should take this long to send. None of its entries is acknowledged before all have arrived.
 const BATCH_TIME: Duration = Duration::from_millis(250);
@@ -31,12 +35,12 @@ struct Requests {
 }
 
 impl Outstanding {
-    pub(super) fn add(&self, bytes: usize) {
+    fn add(&self, bytes: usize) {
         self.0.locked().sent.push_back((bytes, Instant::now()));
     }
 
     /// Returns the size at which the next batch ends.
-    pub(super) fn batch_bytes(&self) -> usize {
+    fn batch_bytes(&self) -> usize {
         self.0.locked().rate.bytes_in(BATCH_TIME, &BATCH_BYTES, Instant::now())
     }
 
@@ -53,6 +57,38 @@ impl Outstanding {
     }
 }
 
+/// Owns the requests that openraft reads from the log, and lends them to the HTTP/2 body.
+///
+/// A body on a stalled connection is neither polled nor dropped. If it owned a read that has begun, that would keep
+/// openraft's log reader locked, and the next stream could send nothing.
+pub(super) struct RequestSource {
+    requests: Arc<Mutex<BoxStream<'static, AppendRequest>>>,
+    dropped: CancellationToken,
+}
+
+impl RequestSource {
+    pub(super) fn new(requests: BoxStream<'static, AppendRequest>) -> Self {
+        Self { requests: Arc::new(Mutex::new(requests)), dropped: CancellationToken::new() }
+    }
+
+    /// Returns the body, which adds each request to `outstanding`. It ends when this source is dropped.
+    pub(super) fn body(&self, outstanding: Outstanding) -> impl Stream<Item = AppendRequest> + use<> {
+        let requests = Arc::downgrade(&self.requests);
+        let body = stream::poll_fn(move |cx| {
+            let Some(requests) = requests.upgrade() else { return Poll::Ready(None) };
+            let request = ready!(with_batch_bytes(outstanding.batch_bytes(), || requests.locked().poll_next_unpin(cx)));
+            Poll::Ready(request.inspect(|request| outstanding.add(request.encoded_len())))
+        });
+        body.take_until(self.dropped.clone().cancelled_owned())
+    }
+}
+
+impl Drop for RequestSource {
+    fn drop(&mut self) {
+        self.dropped.cancel();
+    }
+}
+
 /// The responses of a replication stream. Yields an error and ends if outstanding requests go unanswered.
 pub(super) struct AppendResponses {
     pub(super) stream: tonic::Streaming<AppendResponse>,
@@ -60,10 +96,8 @@ pub(super) struct AppendResponses {
     pub(super) outstanding: Outstanding,
     /// How long a small request may go unanswered before the stream is closed and reopened.
     pub(super) stall_timeout: Duration,
-    /// Cancelled if the log no longer has the next entry to send.
-    pub(super) cancel: CancellationToken,
-    /// Ends the request stream when dropped.
-    pub(super) _request_guard: DropGuard,
+    /// Ends the requests when dropped.
+    pub(super) _source: RequestSource,
 }
 
 impl AppendResponses {
@@ -78,10 +112,6 @@ impl AppendResponses {
                 response = tokio::time::timeout(self.stall_timeout, self.stream.message()) => response,
                 () = self.connection.retired.cancelled() => return fail("the connection was given up"),
             };
-            // After a clean end, openraft would ask for the same entries again.
-            if self.cancel.is_cancelled() {
-                return fail("the entries to replicate are no longer in the log");
-            }
             let awaited_bytes = match (response, awaited_bytes) {
                 (Ok(Ok(Some(response))), _) => {
                     self.outstanding.complete_oldest();

@@ -2,7 +2,6 @@
 
 use crate::raft::timing::millis;
 use crate::raft::{ConsensusConfig, Timing};
-use fairlead_proto::mutant::{self, Mutant};
 use openraft::SnapshotPolicy;
 
 /// Builds the openraft configuration. Elections are disabled on a rejoining member.
@@ -17,10 +16,9 @@ pub(super) fn raft_config(config: &ConsensusConfig, rejoining: bool) -> Result<o
         enable_heartbeat: false,
         enable_elect: !rejoining,
         enable_pre_vote: Some(true),
-        // A leader replicates entries before it has stored them itself. If it restarted without them and resumed its
-        // term, it would reuse their log IDs for other entries. It must therefore win an election in a new term, which
-        // fast failover starts immediately.
-        enable_leader_restore: Some(mutant::is_on(Mutant::LeaderRestore)),
+        // openraft would let a restarted leader campaign without a pre-vote, which deposes its successor, and even if it
+        // has lost data. Fast failover starts that campaign instead.
+        enable_leader_restore: Some(false),
         // Replicate from the start to a member that lost its data. This is safe only because a rejoining member does
         // not vote, and a member with any other data loss fails to start.
         allow_log_reversion: Some(true),

@@ -11,7 +11,7 @@
 use crate::raft::core_state;
 use crate::raft::{Consensus, Inner};
 use crate::storage::codec;
-use crate::storage::raft_types::{LogId, TypeConfig};
+use crate::storage::raft_types::{self, LogId, TypeConfig};
 use fairlead_proto::internal::v1::{LostRequest, LostResponse, Vote};
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::tls::probe_tcp;
@@ -211,19 +211,23 @@ impl Consensus {
         LostResponse { agreed, last_log_id: self.last_log_id().await.as_ref().map(codec::encode_log_id) }
     }
 
-    /// Returns whether the current leader's lease is void: it has expired, this member agreed that the leader is down,
-    /// or the leader itself is the `candidate`.
-    pub(super) fn can_ignore_leader_lease(&self, candidate: u64) -> bool {
+    /// Returns this member's vote as last published, which may trail the one in Raft's core.
+    pub(super) fn current_vote(&self) -> raft_types::Vote {
         use openraft::async_runtime::WatchReceiver as _;
-        let vote = codec::encode_vote(&self.inner.raft.metrics().borrow_watched().vote);
+        self.inner.raft.metrics().borrow_watched().vote
+    }
+
+    /// Returns whether the lease of the leader with `vote` is void: it has expired, this member agreed that the leader is
+    /// down, or the leader itself is the `candidate`.
+    pub(super) fn can_ignore_leader_lease(&self, vote: raft_types::Vote, candidate: u64) -> bool {
+        let vote = codec::encode_vote(&vote);
         let failover = &self.inner.failover;
         vote.node_id == candidate || failover.has_agreed_to_replace(&vote) || failover.has_lease_expired(&vote)
     }
 
     /// Evaluates a pre-vote request as openraft does, but ignores the leader lease.
     pub(super) async fn pre_vote_ignoring_lease(&self, request: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
-        use openraft::async_runtime::WatchReceiver as _;
-        let vote = self.inner.raft.metrics().borrow_watched().vote;
+        let vote = self.current_vote();
         let last = self.last_log_id().await;
         let granted = request.vote > vote && request.last_log_id >= last;
         VoteResponse::new(vote, last, granted)

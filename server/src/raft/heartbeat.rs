@@ -1,23 +1,11 @@
-//! The `PeerHealth` gRPC service: heartbeats and pings, whose responses do not wait for the disk.
-//!
-//! openraft answers a heartbeat only after all earlier entries are synced, so a slow disk would delay reads and cost
-//! the leader its lease. A heartbeat acknowledges no entries, only the leader's vote, so that wait is not needed.
-//!
-//! Invariant: a heartbeat succeeds only if this member held the sender's vote after the heartbeat had arrived.
+//! The `PeerHealth` gRPC service: heartbeats and pings.
 
 use crate::pki::Identity;
 use crate::raft::Consensus;
-use crate::raft::core_state;
+use crate::raft::messages::{decode_append_request, encode_append_response};
 use crate::raft::service::{PeerService, split_request};
-use crate::storage::codec;
-use fairlead_proto::internal::v1::append_response::Result as Wire;
 use fairlead_proto::internal::v1::{AppendRequest, AppendResponse, PingRequest, PingResponse, peer_health_server};
-use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse};
-use std::time::Duration;
 use tonic::{Request, Response, Status};
-
-/// How long to wait for openraft's own response, which also reports a log that lacks acknowledged entries.
-const DISK_WAIT: Duration = Duration::from_millis(5);
 
 #[tonic::async_trait]
 impl peer_health_server::PeerHealth for PeerService {
@@ -41,30 +29,14 @@ impl PeerService {
         request: AppendRequest,
     ) -> Result<AppendResponse, Status> {
         self.check_sender(caller, request.header.as_ref())?;
-        let vote = request.vote.as_ref().map(codec::decode_vote).filter(|_| request.entries.is_empty());
-        let vote = vote.ok_or_else(|| Status::invalid_argument("a heartbeat must have a vote and no entries"))?;
+        if request.vote.is_none() || !request.entries.is_empty() {
+            return Err(Status::invalid_argument("a heartbeat must have a vote and no entries"));
+        }
         let raft = &self.consensus()?.inner.raft;
-        self.peers.record_leader_contact(request.header.map_or(0, |header| header.from));
-        let heartbeat = AppendEntriesRequest {
-            vote,
-            prev_log_id: request.prev_log_id.as_ref().map(codec::decode_log_id),
-            entries: Vec::new(),
-            leader_commit: request.leader_commit.as_ref().map(codec::decode_log_id),
-        };
-        let holds_vote = async {
-            tokio::time::sleep(DISK_WAIT).await;
-            core_state::read(raft, move |state| *state.vote_ref() == vote).await
-        };
-        let response = tokio::select! {
-            biased;
-            response = raft.append_entries(heartbeat) => response,
-            Some(true) = holds_vote => Ok(AppendEntriesResponse::Success),
-        };
-        let (result, conflict_log_id) = match response.map_err(|error| Status::unavailable(error.to_string()))? {
-            AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_) => (Wire::Success(true), None),
-            AppendEntriesResponse::HigherVote(vote) => (Wire::HigherVote(codec::encode_vote(&vote)), None),
-            AppendEntriesResponse::Conflict => (Wire::Conflict(true), request.prev_log_id),
-        };
-        Ok(AppendResponse { result: Some(result), conflict_log_id, ..AppendResponse::default() })
+        self.peers.record_leader_contact(request.header.as_ref().map_or(0, |header| header.from));
+        let result = raft.append_entries(decode_append_request(request)?).await;
+        let result = result.map_err(|error| Status::unavailable(error.to_string()))?;
+        // A heartbeat acknowledges the leader's vote, and no entry.
+        Ok(encode_append_response(result.map(|_| None)))
     }
 }

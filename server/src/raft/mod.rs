@@ -23,6 +23,7 @@ mod link_monitor;
 mod links;
 mod liveness;
 pub mod membership;
+mod messages;
 mod network;
 pub(crate) mod peers;
 mod pings;

@@ -1,11 +1,12 @@
-//! openraft's network layer, implemented over the `Peer` gRPC service. [`codec`] defines the encodings.
+//! openraft's network layer, implemented over the `Peer` gRPC service. [`messages`] defines the encodings.
 
-use crate::raft::append_stream::{AppendResponses, Outstanding};
+use crate::raft::append_stream::{AppendResponses, Outstanding, RequestSource};
 use crate::raft::connections::Connection;
 use crate::raft::heartbeat_stream::{self, HeartbeatRoute};
+use crate::raft::messages::{self, encode_append_request, encode_vote_request};
 use crate::raft::peers::{Peers, peer_client};
-use crate::storage::raft_types::{LogId, MemberAddress, TypeConfig, Vote};
-use crate::storage::{SnapshotFile, codec, replication_read};
+use crate::storage::raft_types::{MemberAddress, TypeConfig, Vote};
+use crate::storage::{SnapshotFile, codec};
 use fairlead_proto::internal::v1::{self as wire, PeerHeader, peer_client::PeerClient};
 use fairlead_proto::simulation::spawn_blocking;
 use futures::{Stream, StreamExt as _};
@@ -13,20 +14,17 @@ use openraft::base::{BoxFuture, BoxStream};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::{Backoff, RPCOption};
 use openraft::raft::{
-    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, StreamAppendError, StreamAppendResult,
-    TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
+    AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::{OptionalSend, RaftNetworkFactory, RaftNetworkV2};
-use prost::Message as _;
 use sha2::{Digest as _, Sha256};
 use std::future::Future;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
-use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
-/// Delay before reconnecting to an unreachable member.
+/// Delay after a failed heartbeat. Reads send heartbeats too, and would dial a dead member thousands of times a second.
 const RECONNECT_DELAY: Duration = Duration::from_millis(50);
 /// Initial and maximum delay before a request to a member that was unreachable. It starts small, because after a leader
 /// has stopped, writes wait for the only other follower.
@@ -63,7 +61,7 @@ pub(crate) struct PeerConnection {
 }
 
 pub(super) type RpcError = RPCError<TypeConfig>;
-pub(super) type AppendResult = Result<StreamAppendResult<TypeConfig>, RpcError>;
+pub(super) type AppendResult = Result<openraft::raft::AppendResult<TypeConfig>, RpcError>;
 
 pub(super) fn status_to_rpc_error(status: &tonic::Status) -> RpcError {
     match status.code() {
@@ -128,7 +126,7 @@ impl PeerConnection {
         rpc: &VoteRequest<TypeConfig>,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let mut client = self.client()?;
-        decode_vote_response(self.call(client.pre_vote(self.encode_vote_request(rpc))).await?.get_ref())
+        decode_vote_response(self.call(client.pre_vote(encode_vote_request(rpc, self.header()))).await?.get_ref())
     }
 
     async fn send_heartbeat(&mut self, rpc: AppendEntriesRequest<TypeConfig>) -> AppendResult {
@@ -169,18 +167,10 @@ impl PeerConnection {
         connection: Connection,
         input: impl Stream<Item = AppendEntriesRequest<TypeConfig>> + Send + 'static,
     ) -> Result<BoxStream<'static, AppendResult>, RpcError> {
-        let (header, outstanding) = (self.header(), Outstanding::default());
-        let (sent, measured) = (outstanding.clone(), outstanding.clone());
-        // When openraft abandons this stream, it opens another that reads from the same source. The HTTP/2 layer may
-        // hold the old stream for a while, so stop it from consuming or waiting on that source.
-        let cancel = CancellationToken::new();
-        let request_guard = cancel.clone().drop_guard();
-        let requests = input.map(move |rpc| {
-            let request = encode_append_request(&rpc, header.clone());
-            sent.add(request.encoded_len());
-            request
-        });
-        let requests = replication_read::for_stream(requests, cancel.clone(), move || measured.batch_bytes());
+        let header = self.header();
+        let outstanding = Outstanding::default();
+        let source = RequestSource::new(input.map(move |rpc| encode_append_request(&rpc, header.clone())).boxed());
+        let requests = source.body(outstanding.clone());
         let stall_timeout = self.peers.timing().rpc_timeout();
         let mut client = peer_client(connection.channel.clone());
         let stalled = async {
@@ -188,50 +178,17 @@ impl PeerConnection {
             connection.retired.cancel();
         };
         let stream = self.call_until(&connection, stalled, client.append(requests)).await?.into_inner();
-        let responses =
-            AppendResponses { stream, connection, outstanding, stall_timeout, cancel, _request_guard: request_guard };
+        let responses = AppendResponses { stream, connection, outstanding, stall_timeout, _source: source };
         Ok(Box::pin(futures::stream::unfold(Some(responses), |responses| async { responses?.next().await })))
-    }
-
-    fn encode_vote_request(&self, rpc: &VoteRequest<TypeConfig>) -> wire::VoteRequest {
-        wire::VoteRequest {
-            vote: Some(codec::encode_vote(&rpc.vote)),
-            last_log_id: rpc.last_log_id.as_ref().map(codec::encode_log_id),
-            header: Some(self.header()),
-            leadership_transfer: rpc.leadership_transfer,
-        }
     }
 }
 
 fn decode_vote_response(response: &wire::VoteResponse) -> Result<VoteResponse<TypeConfig>, RpcError> {
-    let vote = response.vote.as_ref().map(codec::decode_vote);
-    Ok(VoteResponse {
-        vote: vote.ok_or_else(|| network_error("the vote response contains no vote"))?,
-        vote_granted: response.granted,
-        last_log_id: response.last_log_id.as_ref().map(codec::decode_log_id),
-    })
-}
-
-fn encode_append_request(rpc: &AppendEntriesRequest<TypeConfig>, header: PeerHeader) -> wire::AppendRequest {
-    wire::AppendRequest {
-        vote: Some(codec::encode_vote(&rpc.vote)),
-        prev_log_id: rpc.prev_log_id.as_ref().map(codec::encode_log_id),
-        entries: rpc.entries.iter().map(codec::encode_entry).collect(),
-        leader_commit: rpc.leader_commit.as_ref().map(codec::encode_log_id),
-        header: Some(header),
-    }
+    messages::decode_vote_response(response).map_err(|status| status_to_rpc_error(&status))
 }
 
 pub(super) fn decode_append_response(response: &wire::AppendResponse) -> AppendResult {
-    use wire::append_response::Result as Wire;
-    let conflict: Option<LogId> = response.conflict_log_id.as_ref().map(codec::decode_log_id);
-    match (&response.result, conflict) {
-        (Some(Wire::PartialSuccess(id)), _) => Ok(Ok(Some(codec::decode_log_id(id)))),
-        (Some(Wire::Success(_)), _) => Ok(Ok(None)),
-        (Some(Wire::HigherVote(vote)), _) => Ok(Err(StreamAppendError::HigherVote(codec::decode_vote(vote)))),
-        (Some(Wire::Conflict(_)), Some(id)) => Ok(Err(StreamAppendError::Conflict(id))),
-        _ => Err(network_error("the append response contains no result")),
-    }
+    messages::decode_append_response(response).map_err(|status| status_to_rpc_error(&status))
 }
 
 /// Streams a snapshot as a metadata chunk, the data chunks and a final checksum chunk.
@@ -272,16 +229,10 @@ impl SnapshotSender {
 impl RaftNetworkV2<TypeConfig> for PeerConnection {
     type SnapshotData = SnapshotFile;
 
-    async fn append_entries(
-        &mut self,
-        rpc: AppendEntriesRequest<TypeConfig>,
-        option: RPCOption,
-    ) -> Result<AppendEntriesResponse<TypeConfig>, RpcError> {
+    async fn append_entries(&mut self, rpc: AppendEntriesRequest<TypeConfig>, option: RPCOption) -> AppendResult {
         let requests = futures::stream::iter([rpc]);
         let mut responses = self.stream_append(requests, option).await?;
-        let response =
-            responses.next().await.ok_or_else(|| network_error("the append stream ended without a response"))?;
-        Ok(response?.into())
+        responses.next().await.ok_or_else(|| network_error("the append stream ended without a response"))?
     }
 
     fn stream_append<'s, S>(
@@ -293,24 +244,22 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         S: Stream<Item = AppendEntriesRequest<TypeConfig>> + OptionalSend + Unpin + 'static,
     {
         Box::pin(async move {
-            let responses: Result<BoxStream<'s, AppendResult>, RpcError> = if self.sends_heartbeats {
-                let rpc = input.next().await.ok_or_else(|| network_error("there is no heartbeat to send"))?;
-                self.send_heartbeat(rpc).await.map(|response| futures::stream::iter([Ok(response)]).boxed())
-            } else {
-                self.open_append_stream(self.data_connection()?, input).await
-            };
-            if responses.is_err() {
-                // openraft backs off only inside the request stream. Without this delay, a member that is down would be
-                // dialled thousands of times per second.
+            if !self.sends_heartbeats {
+                let responses: BoxStream<'s, _> = self.open_append_stream(self.data_connection()?, input).await?;
+                return Ok(responses);
+            }
+            let rpc = input.next().await.ok_or_else(|| network_error("there is no heartbeat to send"))?;
+            let response = self.send_heartbeat(rpc).await;
+            if response.is_err() {
                 tokio::time::sleep(RECONNECT_DELAY).await;
             }
-            responses
+            Ok(futures::stream::iter([Ok(response?)]).boxed())
         })
     }
 
     async fn vote(&mut self, rpc: VoteRequest<TypeConfig>, _: RPCOption) -> Result<VoteResponse<TypeConfig>, RpcError> {
         let mut client = self.client()?;
-        decode_vote_response(self.call(client.vote(self.encode_vote_request(&rpc))).await?.get_ref())
+        decode_vote_response(self.call(client.vote(encode_vote_request(&rpc, self.header()))).await?.get_ref())
     }
 
     async fn pre_vote(

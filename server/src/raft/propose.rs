@@ -15,6 +15,7 @@ use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::trace;
 use futures::{Stream, StreamExt as _};
 use openraft::errors::{ClientWriteError, ForwardReason, RaftError};
+use openraft::raft::WriteOption;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -195,7 +196,7 @@ impl Consensus {
         let spans: Vec<_> = entries.iter().map(commit_span).collect();
         let results = match self.check_quorum() {
             Ok(()) => {
-                let written = self.inner.raft.client_write_many(entries).await;
+                let written = self.inner.raft.client_write_many(entries, WriteOption::default()).await;
                 written.map_err(|fatal| ProposeError::Unknown(fatal.to_string()))
             }
             Err(error) => Err(error),

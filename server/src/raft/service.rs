@@ -5,15 +5,17 @@ use crate::raft::fast_failover::AppendStreamGuard;
 use crate::raft::forward;
 use crate::raft::greeting::Greeter;
 use crate::raft::membership::ManageError;
+use crate::raft::messages::{
+    decode_append_request, decode_vote_request, encode_append_response, encode_vote_response, required_vote,
+};
 use crate::raft::peers::{Peers, removed_status};
 use crate::raft::{Consensus, Raft};
-use crate::storage::raft_types::TypeConfig;
 use crate::storage::{SnapshotStore, codec};
 use crate::transport::listener::Caller;
 use fairlead_proto::internal::v1::{self as wire, peer_server};
 use fairlead_proto::v1::{DataplaneRequest, DataplaneResponse, MemberStatus};
 use futures::{Stream, StreamExt as _};
-use openraft::raft::{AppendEntriesRequest, StreamAppendError, TransferLeaderRequest, VoteRequest, VoteResponse};
+use openraft::raft::TransferLeaderRequest;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -139,57 +141,6 @@ fn invalid_argument(error: impl std::fmt::Display) -> Status {
     Status::invalid_argument(error.to_string())
 }
 
-fn decode_vote_request(request: &wire::VoteRequest) -> Result<VoteRequest<TypeConfig>, Status> {
-    Ok(VoteRequest {
-        vote: request.vote.as_ref().map(codec::decode_vote).ok_or_else(|| invalid_argument("missing vote"))?,
-        last_log_id: request.last_log_id.as_ref().map(codec::decode_log_id),
-        leadership_transfer: request.leadership_transfer,
-    })
-}
-
-fn encode_vote_response(response: &VoteResponse<TypeConfig>) -> wire::VoteResponse {
-    wire::VoteResponse {
-        vote: Some(codec::encode_vote(&response.vote)),
-        granted: response.vote_granted,
-        last_log_id: response.last_log_id.as_ref().map(codec::encode_log_id),
-    }
-}
-
-fn decode_append_request(request: wire::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
-    let entries: Result<Vec<_>, _> = request.entries.into_iter().map(codec::decode_entry).collect();
-    let entries = entries.map_err(invalid_argument)?;
-    let prev_log_id = request.prev_log_id.as_ref().map(codec::decode_log_id);
-    // openraft assumes that entries are contiguous and would append them with a gap.
-    let first = prev_log_id.map_or(0, |prev| prev.index + 1);
-    if let Some((expected, entry)) = (first..).zip(&entries).find(|(expected, entry)| entry.log_id.index != *expected) {
-        return Err(invalid_argument(format!(
-            "gap in the log: received entry {}, expected {expected}",
-            entry.log_id.index
-        )));
-    }
-    Ok(AppendEntriesRequest {
-        vote: request.vote.as_ref().map(codec::decode_vote).ok_or_else(|| invalid_argument("missing vote"))?,
-        prev_log_id,
-        entries,
-        leader_commit: request.leader_commit.as_ref().map(codec::decode_log_id),
-    })
-}
-
-fn encode_append_response(result: openraft::raft::StreamAppendResult<TypeConfig>) -> wire::AppendResponse {
-    use wire::append_response::Result as Wire;
-    let mut response = wire::AppendResponse::default();
-    response.result = Some(match result {
-        Ok(Some(id)) => Wire::PartialSuccess(codec::encode_log_id(&id)),
-        Ok(None) => Wire::Success(true),
-        Err(StreamAppendError::HigherVote(vote)) => Wire::HigherVote(codec::encode_vote(&vote)),
-        Err(StreamAppendError::Conflict(id)) => {
-            response.conflict_log_id = Some(codec::encode_log_id(&id));
-            Wire::Conflict(true)
-        }
-    });
-    response
-}
-
 /// Splits a request into the caller's identity and the message.
 pub(super) fn split_request<T>(request: Request<T>) -> (Identity, T) {
     let caller = request.extensions().get::<Caller>();
@@ -202,8 +153,13 @@ impl peer_server::Peer for PeerService {
         let (caller, request) = split_request(request);
         self.check_sender(&caller, request.header.as_ref())?;
         self.check_can_vote_on(&request)?;
-        let mut request = decode_vote_request(&request)?;
-        request.leadership_transfer |= self.consensus()?.can_ignore_leader_lease(request.vote.leader_id.node_id);
+        let consensus = self.consensus()?;
+        let own_vote = consensus.current_vote();
+        let mut request = decode_vote_request(&request, own_vote)?;
+        if consensus.can_ignore_leader_lease(own_vote, request.vote.leader_id.node_id) {
+            // A transfer is the only request for which openraft ignores the lease.
+            request.leadership_transfer_from = Some(own_vote);
+        }
         let response = self.raft()?.vote(request).await.map_err(unavailable)?;
         Ok(Response::new(encode_vote_response(&response)))
     }
@@ -212,8 +168,10 @@ impl peer_server::Peer for PeerService {
         let (caller, request) = split_request(request);
         self.check_sender(&caller, request.header.as_ref())?;
         self.check_can_vote_on(&request)?;
-        let (consensus, request) = (self.consensus()?, decode_vote_request(&request)?);
-        let response = if consensus.can_ignore_leader_lease(request.vote.leader_id.node_id) {
+        let consensus = self.consensus()?;
+        let own_vote = consensus.current_vote();
+        let request = decode_vote_request(&request, own_vote)?;
+        let response = if consensus.can_ignore_leader_lease(own_vote, request.vote.leader_id.node_id) {
             consensus.pre_vote_ignoring_lease(&request).await
         } else {
             self.raft()?.pre_vote(request).await.map_err(unavailable)?
@@ -262,7 +220,7 @@ impl peer_server::Peer for PeerService {
         let (caller, mut chunks) = split_request(request);
         let first = chunks.message().await?.ok_or_else(|| invalid_argument("the snapshot stream is empty"))?;
         self.check_sender(&caller, first.header.as_ref())?;
-        let vote = first.vote.as_ref().map(codec::decode_vote).ok_or_else(|| invalid_argument("missing vote"))?;
+        let vote = required_vote(first.vote.as_ref())?;
         let meta = codec::decode_snapshot_meta(&first.meta.unwrap_or_default()).map_err(invalid_argument)?;
         self.check_disk()?;
         let raft = self.raft()?;
@@ -301,8 +259,7 @@ impl peer_server::Peer for PeerService {
         if self.consensus()?.is_drained() {
             return Err(Status::failed_precondition("this member is drained"));
         }
-        let from =
-            request.from_leader.as_ref().map(codec::decode_vote).ok_or_else(|| invalid_argument("missing vote"))?;
+        let from = required_vote(request.from_leader.as_ref())?;
         let request = TransferLeaderRequest::new(
             from,
             request.to_node_id,
@@ -344,13 +301,12 @@ impl peer_server::Peer for PeerService {
         let (caller, wire::RecallRequest { header }) = split_request(request);
         self.check_sender(&caller, header.as_ref())?;
         let from = header.map_or(0, |header| header.from);
-        use openraft::async_runtime::WatchReceiver as _;
         if self.pristine && self.consensus.get().is_none() {
             let empty = wire::RecallResponse { returning: true, ..wire::RecallResponse::default() };
             return Ok(Response::new(empty));
         }
         let local = self.consensus()?.local_snapshot();
-        let vote = codec::encode_vote(&self.raft()?.metrics().borrow_watched().vote);
+        let vote = codec::encode_vote(&self.consensus()?.current_vote());
         Ok(Response::new(wire::RecallResponse {
             known: local.state.members().any(|member| member.id == from),
             vote: Some(vote),

@@ -9,11 +9,10 @@ use crate::storage::log_size::LogSize;
 use crate::storage::open::Database;
 use crate::storage::raft_types::{Entry, LogId, TypeConfig, Vote};
 use crate::storage::writer::{Completion, Job, Writer};
-use crate::storage::{codec, keys, load, replication_read};
+use crate::storage::{codec, keys, load};
 use fairlead_proto::failpoint::{self, Point};
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::simulation::spawn_blocking;
-use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use openraft::OptionalSend;
 use openraft::storage::{IOFlushed, LogState, RaftLogReader, RaftLogStorage};
 use prost::Message as _;
@@ -27,8 +26,18 @@ use std::sync::{Arc, Mutex};
 /// Limit on the encoded size of cached entries; their actual memory use is several times larger. A follower that lags
 /// further behind is served from disk.
 pub const CACHE_BYTES: usize = 2 * 1024 * 1024;
-/// Soft limit on the bytes read at once, which bounds a replication message and an apply batch.
+/// Soft limit on the bytes of a limited read outside [`with_batch_bytes`].
 const MAX_READ_BYTES: usize = 2 * 1024 * 1024;
+
+tokio::task_local! {
+    static BATCH_BYTES: usize;
+}
+
+/// Limits the reads for replication that `poll` starts to about `bytes`. openraft passes only a range of entries to the
+/// log, but the right size depends on the follower's link.
+pub(crate) fn with_batch_bytes<T>(bytes: usize, poll: impl FnOnce() -> T) -> T {
+    BATCH_BYTES.sync_scope(bytes, poll)
+}
 
 /// The Raft log store.
 #[derive(Clone)]
@@ -208,28 +217,13 @@ impl RaftLogReader<TypeConfig> for LogStore {
         self.read(from, to, usize::MAX).await
     }
 
-    /// Reads a bounded batch for replication. Unless the range is empty, the result begins with the entry `start`. See
-    /// `replication_read` for what happens if the log no longer has it.
+    /// Reads a bounded batch for replication. It is empty if the log no longer has the entry `start`, which happens only
+    /// to a stream that openraft has closed.
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<Entry>, io::Error> {
-        let entries = self.read(start, end, replication_read::batch_bytes().unwrap_or(MAX_READ_BYTES)).await?;
-        if start < end && entries.first().is_none_or(|first| first.log_id.index != start) {
-            return Err(replication_read::abandon(start).await);
-        }
-        Ok(entries)
-    }
-
-    /// Streams the range in bounded batches, so that a long range is never in memory at once.
-    async fn entries_stream<RB>(&mut self, range: RB) -> impl Stream<Item = Result<Entry, io::Error>> + OptionalSend
-    where
-        RB: RangeBounds<u64> + Clone + Debug + OptionalSend,
-    {
-        let (from, to) = half_open_bounds(&range);
-        let batches = futures::stream::try_unfold((self.clone(), from), move |(log, from)| async move {
-            let entries = log.read(from, to, MAX_READ_BYTES).await?;
-            let next = entries.last().map(|entry| entry.log_id.index + 1);
-            Ok::<_, io::Error>(next.map(|next| (entries, (log, next))))
-        });
-        batches.map_ok(|entries| futures::stream::iter(entries).map(Ok)).try_flatten()
+        let max_bytes = BATCH_BYTES.try_with(|bytes| *bytes).unwrap_or(MAX_READ_BYTES);
+        let entries = self.read(start, end, max_bytes).await?;
+        let has_start = entries.first().is_some_and(|first| first.log_id.index == start);
+        Ok(if has_start { entries } else { Vec::new() })
     }
 
     async fn read_vote(&mut self) -> Result<Option<Vote>, io::Error> {

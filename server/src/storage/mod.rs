@@ -23,7 +23,6 @@ mod oversized;
 pub mod raft_types;
 pub mod recover;
 pub mod repair;
-pub(crate) mod replication_read;
 mod snapshot;
 mod snapshot_store;
 mod sync_mark;
@@ -33,6 +32,7 @@ mod writer;
 mod tests;
 
 pub use log::LogStore;
+pub(crate) use log::with_batch_bytes;
 #[cfg(test)]
 pub use machine::DIVERGING_MEMBER_DIR;
 pub use machine::{Published, StateMachine};

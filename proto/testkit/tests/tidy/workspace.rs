@@ -4,7 +4,7 @@ use crate::root;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// The directory of each of our crates. `server/histogram` only stands in for a dependency.
+/// The directory of each of our crates.
 pub const CRATES: &[&str] = &[
     "proto",
     "proto/kube",

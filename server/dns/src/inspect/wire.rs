@@ -54,11 +54,13 @@ pub(crate) fn encode(name: &Name, report: &Report) -> Vec<Record> {
             ["hidden".to_owned(), name.clone()].into_iter().chain(addresses.iter().map(ToString::to_string)).collect(),
         );
     }
-    let shorten = |text: String| text[..text.floor_char_boundary(MAX_TEXT)].to_owned();
+    let shorten = |text: String| text.as_bytes()[..text.floor_char_boundary(MAX_TEXT)].to_vec();
     let record = |line: Vec<String>| {
-        Record::from_rdata(name.clone(), 0, RData::TXT(TXT::new(line.into_iter().map(shorten).collect())))
+        // Only a line of more than 64 KiB fails, which no response could carry.
+        let text = TXT::try_new(line.into_iter().map(shorten)).ok()?;
+        Some(Record::from_rdata(name.clone(), 0, RData::TXT(text)))
     };
-    lines.into_iter().map(record).collect()
+    lines.into_iter().filter_map(record).collect()
 }
 
 /// Returns `None` unless the records are a report. Records that are not understood are skipped.
@@ -120,7 +122,8 @@ mod tests {
         #[test]
         fn other_text_is_no_report(words in prop::collection::vec("upstream|hidden|[0-9]|192.0.2.1:53|.{0,9}", 0..8)) {
             prop_assume!(words.first().is_none_or(|word| word != "fairlead"));
-            prop_assert_eq!(decode(&[Record::from_rdata(Name::root(), 0, RData::TXT(TXT::new(words)))]), None);
+            let text = TXT::try_new(words.into_iter().map(String::into_bytes)).unwrap();
+            prop_assert_eq!(decode(&[Record::from_rdata(Name::root(), 0, RData::TXT(text))]), None);
         }
     }
 }

@@ -171,16 +171,12 @@ async fn write_failure_is_permanent() {
 }
 
 #[tokio::test]
-async fn replication_read_of_a_missing_entry_ends_its_stream() {
+async fn replication_read_of_a_missing_entry_is_empty() {
     let mut node = TestStorage::with_entries(30).await;
     let log = &mut node.storage().log;
     log.purge(log_id(9)).await.unwrap();
     for (start, end) in [(5, 20), (5, 8), (30, 31)] {
-        let cancel = tokio_util::sync::CancellationToken::new();
-        let read = futures::stream::once(log.limited_get_log_entries(start, end));
-        let results: Vec<_> = replication_read::for_stream(read, cancel.clone(), || 1).try_collect().await.unwrap();
-        assert!(results.is_empty() && cancel.is_cancelled(), "{start}..{end}");
-        assert!(log.limited_get_log_entries(start, end).await.is_err(), "{start}..{end}");
+        assert!(log.limited_get_log_entries(start, end).await.unwrap().is_empty(), "{start}..{end}");
     }
     let entries = log.limited_get_log_entries(10, 20).await.unwrap();
     assert_eq!(entries.iter().map(|entry| entry.log_id.index).collect::<Vec<_>>(), (10..20).collect::<Vec<_>>());
