@@ -86,6 +86,7 @@ impl std::fmt::Debug for Credentials {
 
 /// Returns the crypto provider used for all connections.
 #[must_use]
+#[allow(deprecated, reason = "ring has no post-quantum key exchange, but the alternative needs cmake and minutes of C")]
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
 }

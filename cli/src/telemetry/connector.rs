@@ -62,7 +62,7 @@ fn tls_config(config: &ExporterConfig) -> anyhow::Result<ClientConfig> {
         !roots.is_empty(),
         "found no CA to verify the collector with; set OTEL_EXPORTER_OTLP_CERTIFICATE to a PEM file that has one"
     );
-    let builder = ClientConfig::builder_with_provider(Arc::new(rustls::crypto::ring::default_provider()))
+    let builder = ClientConfig::builder_with_provider(fairlead_proto::tls::provider())
         .with_safe_default_protocol_versions()?
         .with_root_certificates(roots);
     let mut tls = match (&config.certificate_file, &config.key_file) {

@@ -213,7 +213,7 @@ fn mutual_tls(dir: &Path) -> tokio_rustls::TlsAcceptor {
     for (name, pem) in [("ca.pem", ca.pem()), ("cert.pem", leaf.pem()), ("key.pem", key.serialize_pem())] {
         write(dir, name, &pem);
     }
-    let (provider, mut roots) = (Arc::new(rustls::crypto::ring::default_provider()), rustls::RootCertStore::empty());
+    let (provider, mut roots) = (fairlead_proto::tls::provider(), rustls::RootCertStore::empty());
     roots.add(ca.der().clone()).unwrap();
     let verifier = rustls::server::WebPkiClientVerifier::builder_with_provider(roots.into(), provider.clone());
     let mut config = rustls::ServerConfig::builder_with_provider(provider)
