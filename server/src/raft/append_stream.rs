@@ -104,6 +104,8 @@ impl AppendResponses {
     pub(super) async fn next(mut self) -> Option<(AppendResult, Option<Self>)> {
         let fail = |reason| Some((Err(network_error(reason)), None));
         let mut pauses = 0;
+        // Even a link that delivers nothing takes as much as fits in the buffers.
+        let mut are_buffers_filled = false;
         loop {
             let awaited_bytes = self.outstanding.oldest_bytes();
             let has_progressed = self.connection.traffic.progress();
@@ -118,16 +120,24 @@ impl AppendResponses {
                     return Some((decode_append_response(&response), Some(self)));
                 }
                 (Ok(Ok(None)), _) => return None,
-                (Ok(Err(status)), _) => return Some((Err(status_to_rpc_error(&status)), None)),
+                (Ok(Err(status)), _) => {
+                    self.connection.link.record_stall();
+                    return Some((Err(status_to_rpc_error(&status)), None));
+                }
                 // The stream is just idle.
                 (Err(_), None) => continue,
                 (Err(_), Some(bytes)) => bytes,
             };
             pauses = if has_progressed() { 0 } else { pauses + 1 };
-            let max_pauses = if awaited_bytes < MIN_SAMPLE_BYTES { 1 } else { MAX_TRANSFER_PAUSES };
+            let is_transfer = awaited_bytes >= MIN_SAMPLE_BYTES;
+            if is_transfer && are_buffers_filled && pauses == 0 {
+                self.connection.link.record_transfer_step();
+            }
+            are_buffers_filled = true;
+            let max_pauses = if is_transfer { MAX_TRANSFER_PAUSES } else { 1 };
             if pauses >= max_pauses {
                 // A middlebox may have dropped the connection silently.
-                self.connection.retired.cancel();
+                self.connection.retire_stalled();
                 return fail("the replication stream timed out");
             }
         }

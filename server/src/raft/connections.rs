@@ -3,11 +3,12 @@
 
 use crate::pki::authority::peer_name;
 use crate::raft::Timing;
+use crate::raft::data_link::DataLink;
 use crate::storage::raft_types::MemberAddress;
 use crate::transport::grpc::{CONNECTION_WINDOW, STREAM_WINDOW};
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::tls::{Traffic, Transport};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::{Channel, Endpoint};
@@ -23,11 +24,32 @@ const DATA_KEEPALIVE: Duration = Duration::from_secs(20);
 pub(super) struct Connection {
     pub(super) channel: Channel,
     pub(super) traffic: Traffic,
+    /// Shared with the connections before and after this one.
+    pub(super) link: Arc<DataLink>,
     /// Cancelled when this connection should no longer be used. Its next user gets a new one.
     pub(super) retired: CancellationToken,
 }
 
 impl Connection {
+    /// Gives this connection up because a stream on it has stalled.
+    pub(super) fn retire_stalled(&self) {
+        self.link.record_stall();
+        self.retired.cancel();
+    }
+
+    /// Records each `period` in which a transfer that has just begun makes progress. Never completes.
+    pub(super) async fn record_transfer_steps(&self, period: Duration) {
+        // Even a link that delivers nothing takes as much as fits in the buffers.
+        tokio::time::sleep(period).await;
+        loop {
+            let has_progressed = self.traffic.progress();
+            tokio::time::sleep(period).await;
+            if has_progressed() {
+                self.link.record_transfer_step();
+            }
+        }
+    }
+
     /// Returns whether both are handles of one connection.
     pub(super) fn is_same_as(&self, other: &Self) -> bool {
         self.retired == other.retired
@@ -39,6 +61,7 @@ pub(super) struct Slot {
     transport: Transport,
     endpoint: Endpoint,
     name: String,
+    pub(super) link: Arc<DataLink>,
     current: Mutex<Connection>,
 }
 
@@ -73,16 +96,22 @@ impl Slot {
             .initial_stream_window_size(STREAM_WINDOW)
             .initial_connection_window_size(CONNECTION_WINDOW);
         let name = peer_name(&member.name);
-        let current = Mutex::new(connect(transport, &endpoint, &name));
-        Ok(Self { transport: transport.clone(), endpoint, name, current })
+        let link = Arc::default();
+        let current = Mutex::new(connect(transport, &endpoint, &name, &link));
+        Ok(Self { transport: transport.clone(), endpoint, name, link, current })
     }
 
     pub(super) fn get(&self) -> Connection {
         let mut current = self.current.locked();
         if current.retired.is_cancelled() {
-            *current = connect(&self.transport, &self.endpoint, &self.name);
+            *current = self.separate();
         }
         current.clone()
+    }
+
+    /// Returns a further connection, which holds up nothing else if it stalls.
+    pub(super) fn separate(&self) -> Connection {
+        connect(&self.transport, &self.endpoint, &self.name, &self.link)
     }
 
     pub(super) fn retire(&self) {
@@ -90,8 +119,8 @@ impl Slot {
     }
 }
 
-fn connect(transport: &Transport, endpoint: &Endpoint, name: &str) -> Connection {
+fn connect(transport: &Transport, endpoint: &Endpoint, name: &str, link: &Arc<DataLink>) -> Connection {
     let traffic = Traffic::default();
     let channel = transport.counting(&traffic).connect_lazy(endpoint, name.to_owned());
-    Connection { channel, traffic, retired: CancellationToken::new() }
+    Connection { channel, traffic, link: link.clone(), retired: CancellationToken::new() }
 }

@@ -5,7 +5,7 @@
 //!
 //! Invariant: draining never leaves the cluster leaderless. If only a drained member has the last committed entry, no
 //! other member can be elected. It therefore campaigns after a period without a leader, and transfers leadership as
-//! soon as another member can take it.
+//! soon as another member can take it. A member that has [stepped down](super::step_down) campaigns by the same rule.
 
 use crate::raft::Consensus;
 use crate::raft::membership::{ManageError, ManageResult, changed_response};
@@ -80,9 +80,13 @@ impl Consensus {
         self.may_lead() || (self.inner.failover.is_last_resort.load(Ordering::Relaxed) && self.has_working_storage())
     }
 
-    /// Returns whether this member may become the leader: it is not drained, rejoining, stalled or failed.
+    /// Returns whether this member may become the leader: it is not drained, held back, rejoining, stalled or failed.
     pub(super) fn may_lead(&self) -> bool {
-        !self.is_drained() && !self.is_rejoining() && self.has_working_storage()
+        !self.avoids_leading() && !self.is_rejoining() && self.has_working_storage()
+    }
+
+    fn avoids_leading(&self) -> bool {
+        self.is_drained() || self.is_held_back()
     }
 
     fn has_working_storage(&self) -> bool {
@@ -113,7 +117,7 @@ impl Consensus {
         }
     }
 
-    /// Campaigns while drained if no other member gets elected, then transfers leadership as soon as possible.
+    /// Campaigns if no other member gets elected. A drained member then transfers leadership as soon as possible.
     pub(super) async fn lead_as_last_resort(self) {
         let mut leaderless = Duration::ZERO;
         loop {
@@ -121,21 +125,24 @@ impl Consensus {
                 () = self.inner.cancel.cancelled() => return,
                 () = beat::sleep(POLL_INTERVAL) => {}
             }
-            if !self.is_drained() || self.is_rejoining() || !self.has_working_storage() {
+            self.expire_hold_back();
+            if !self.avoids_leading() || self.is_rejoining() || !self.has_working_storage() {
                 leaderless = Duration::ZERO;
                 continue;
             }
-            let leader = *self.inner.leader.borrow();
+            // Raft names a dead leader until somebody has won a pre-vote.
+            let leader =
+                self.inner.leader.borrow().filter(|_| self.is_leader() || !self.inner.failover.is_leader_silent());
             match leader {
                 None => {
                     leaderless += POLL_INTERVAL;
                     if leaderless == LEADERLESS_TIMEOUT {
-                        tracing::warn!("no other member was elected; campaigning although this member is drained");
+                        tracing::warn!("no other member was elected; campaigning as a last resort");
                         self.inner.failover.is_last_resort.store(true, Ordering::Relaxed);
                         self.inner.raft.runtime_config().elect(true);
                     }
                 }
-                Some(leader) if leader == self.inner.id => {
+                Some(leader) if leader == self.inner.id && self.is_drained() => {
                     if let Some(successor) = self.choose_successor().await
                         && let Err(error) = self.transfer_leadership(successor).await
                     {

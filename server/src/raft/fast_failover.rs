@@ -50,7 +50,9 @@ pub(super) struct FailoverState {
     expired_lease: Mutex<Option<Vote>>,
     /// Set while this member leads, but no quorum has responded within the election timeout.
     pub(super) quorum_lost: AtomicBool,
-    /// Set while this member campaigns although it is drained.
+    /// Set after this member has stepped down because it could not commit.
+    pub(super) held_back_until: Mutex<Option<tokio::time::Instant>>,
+    /// Set while this member campaigns although it is drained or held back.
     pub(super) is_last_resort: AtomicBool,
     /// Set while this member's disk is stalled.
     pub(super) is_stalled: AtomicBool,
@@ -63,6 +65,7 @@ impl Default for FailoverState {
             agreed_vote: Mutex::default(),
             expired_lease: Mutex::default(),
             quorum_lost: AtomicBool::new(false),
+            held_back_until: Mutex::default(),
             is_last_resort: AtomicBool::new(false),
             is_stalled: AtomicBool::new(false),
         }
@@ -72,6 +75,11 @@ impl Default for FailoverState {
 impl FailoverState {
     pub(super) fn set_expired_lease(&self, vote: Option<Vote>) {
         *self.expired_lease.locked() = vote;
+    }
+
+    /// Returns whether the holder of this member's vote has been silent for the election timeout.
+    pub(super) fn is_leader_silent(&self) -> bool {
+        self.expired_lease.locked().is_some()
     }
 
     fn has_lease_expired(&self, vote: &Vote) -> bool {

@@ -125,6 +125,10 @@ impl InFlight {
         }
     }
 
+    fn is_empty(&self) -> bool {
+        self.0.locked().replies.is_empty()
+    }
+
     /// Returns whether the oldest proposal has waited longer than the leader can take to respond.
     fn is_stalled(&self) -> bool {
         self.0.locked().replies.first_key_value().is_some_and(|(_, (deadline, _))| *deadline < Instant::now())
@@ -191,7 +195,7 @@ async fn run_stream(connection: Connection, body: RequestBody, published: watch:
     let opened = tokio::select! {
         opened = client.forward(futures::stream::unfold(body, RequestBody::next)) => opened,
         () = connection.traffic.stalled(PROPOSAL_TIMEOUT) => {
-            connection.retired.cancel();
+            connection.retire_stalled();
             Err(Status::deadline_exceeded("the request timed out"))
         }
     };
@@ -202,14 +206,20 @@ async fn run_stream(connection: Connection, body: RequestBody, published: watch:
             let reason = reader.receive(responses.into_inner()).await;
             if in_flight.is_stalled() {
                 // A middlebox may have dropped the connection silently.
-                connection.retired.cancel();
+                connection.retire_stalled();
+            } else if !in_flight.is_empty() {
+                // The kernel ends a connection whose data is not acknowledged.
+                connection.link.record_stall();
             }
             in_flight.close(|| ProposeError::Unknown(format!("the leader did not respond: {reason}")));
         }
         Err(status) if was_never_sent(&status) => {
+            // A TLS handshake has large packets too.
+            connection.link.record_stall();
             in_flight.close(|| ProposeError::NotProposed(format!("the leader is unreachable: {}", status.message())))
         }
         Err(status) => {
+            connection.link.record_stall();
             in_flight.close(|| ProposeError::Unknown(format!("the leader did not respond: {}", status.message())));
         }
     }

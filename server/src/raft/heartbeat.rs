@@ -10,10 +10,10 @@ use tonic::{Request, Response, Status};
 #[tonic::async_trait]
 impl peer_health_server::PeerHealth for PeerService {
     async fn ping(&self, request: Request<PingRequest>) -> Result<Response<PingResponse>, Status> {
-        let (caller, PingRequest { header }) = split_request(request);
+        let (caller, PingRequest { header, padding }) = split_request(request);
         let is_member = header.is_some_and(|header| self.peers.record_ping(&caller, &header));
         let report = self.consensus.get().filter(|_| is_member).map(Consensus::link_report);
-        Ok(Response::new(report.unwrap_or_default()))
+        Ok(Response::new(report.map(|report| PingResponse { padding, ..report }).unwrap_or_default()))
     }
 
     async fn heartbeat(&self, request: Request<AppendRequest>) -> Result<Response<AppendResponse>, Status> {

@@ -1,27 +1,37 @@
 //! Acts on broken [links](super::links): raises the `peer-link` alarm on the member that cannot dial or replicate, and
-//! moves leadership away from a member that voters cannot dial.
+//! moves leadership away from a member that voters cannot dial, or that cannot commit.
 
 use crate::raft::Consensus;
 use crate::raft::links::{BrokenChecks, Link, Links};
+use crate::raft::replication_progress::{Blockage, ReplicationProgress};
 use crate::runtime::beat;
 use fairlead_proto::internal::v1::PingResponse;
 
 /// Number of checks per [link timeout](super::Timing::link_timeout).
 const CHECKS_PER_TIMEOUT: u32 = 20;
 
-/// The leader's oldest entry that is not committed.
-#[derive(Default)]
-struct WaitingEntry {
-    index: u64,
-    /// The number of checks in a row at which that was so.
-    checks: u32,
-}
-
 impl Consensus {
     /// Returns what this member tells the members that ping it.
     pub(super) fn link_report(&self) -> PingResponse {
         let (reachable, unreachable) = self.inner.peers.reachability();
-        PingResponse { reachable, unreachable, disk_stalled: self.is_stalled(), may_lead: self.may_lead() }
+        PingResponse {
+            reachable,
+            unreachable,
+            disk_stalled: self.is_stalled(),
+            may_lead: self.may_lead(),
+            ..PingResponse::default()
+        }
+    }
+
+    /// Returns whether member `id` would accept leadership, by its last response to a ping.
+    pub(super) fn may_member_lead(&self, id: u64) -> bool {
+        self.links().reports.get(&id).is_some_and(|report| report.may_lead)
+    }
+
+    /// Returns whether large messages have not reached the leader for a long time.
+    pub(crate) fn is_leader_link_blocked(&self) -> bool {
+        let leader = *self.inner.leader.borrow();
+        leader.and_then(|leader| self.inner.peers.data_link(leader)).is_some_and(|link| link.is_blocked())
     }
 
     /// Returns whether member `id` reported a stalled disk in its last response to a ping.
@@ -43,14 +53,28 @@ impl Consensus {
     /// Watches the links, forever.
     pub(super) async fn watch_links(&self) {
         let mut checks = BrokenChecks::default();
-        let mut waiting = WaitingEntry::default();
+        let mut progress = ReplicationProgress::default();
+        let timing = self.timing();
+        let period = timing.link_timeout() / CHECKS_PER_TIMEOUT;
         loop {
-            beat::sleep(self.timing().link_timeout() / CHECKS_PER_TIMEOUT).await;
+            beat::sleep(period).await;
+            // Counting periods leaves out the time for which this process was paused.
+            self.observe_replication(&mut progress, period);
             let links = self.links();
             let broken = checks.lasting(links.broken(), CHECKS_PER_TIMEOUT);
-            let stalled = self.describe_stalled_writes(&mut waiting);
-            self.alarms().set("peer-link", self.describe_outbound(&broken).or(stalled));
-            if broken.iter().any(|(_, to)| *to == self.inner.id)
+            let stalled =
+                self.blockage(&progress, timing.link_timeout()).map(|blockage| self.describe_blockage(&blockage));
+            self.alarms().set("peer-link", stalled.or_else(|| self.describe_outbound(&broken)));
+
+            if self.blockage(&progress, timing.step_down_timeout()).is_some_and(|blockage| blockage.can_be_replaced) {
+                self.step_down().await;
+                progress = ReplicationProgress::default();
+                continue;
+            }
+            // A successor needs the last entry.
+            let can_transfer = self.blockage(&progress, timing.election_timeout()).is_none();
+            if can_transfer
+                && broken.iter().any(|(_, to)| *to == self.inner.id)
                 && self.is_leader_with_quorum(self.timing().election_timeout())
                 && let Some(successor) = links.better_leader(&self.status().voters)
             {
@@ -66,44 +90,32 @@ impl Consensus {
         }
     }
 
-    /// Names the links that have held up all writes for a link timeout, although heartbeats pass.
-    fn describe_stalled_writes(&self, waiting: &mut WaitingEntry) -> Option<String> {
-        use openraft::async_runtime::WatchReceiver as _;
-        let index = self.inner.published.borrow().index + 1;
-        let has_entry = self.inner.raft.metrics().borrow_watched().last_log_index >= Some(index);
-        let is_waiting =
-            has_entry && index == waiting.index && self.is_leader_with_quorum(self.timing().link_timeout());
-        *waiting = WaitingEntry { index, checks: if is_waiting { waiting.checks.saturating_add(1) } else { 0 } };
-        if waiting.checks < CHECKS_PER_TIMEOUT {
-            return None;
-        }
-        let matched = self.inner.raft.metrics().borrow_watched().replication.clone()?;
-        let voters = self.status().voters;
-        let lacks_entry =
-            |id: &u64| *id != self.inner.id && matched.get(id).copied().flatten().is_none_or(|it| it.index < index);
-        let behind: Vec<u64> = voters.iter().copied().filter(lacks_entry).collect();
-        // Otherwise the entry is committed, and this member is slow to apply it.
-        let lacks_quorum = behind.len() * 2 >= voters.len();
+    /// Names the links that hold up all writes, although heartbeats pass.
+    fn describe_blockage(&self, blockage: &Blockage) -> String {
         let members = self.inner.peers.members();
-        let names: Vec<&str> = behind.iter().filter_map(|id| Some(members.get(id)?.name.as_str())).collect();
-        lacks_quorum.then(|| {
-            format!(
-                "no write succeeds, because the link from {} to {} carries heartbeats but has not delivered the next \
-                 write; check its bandwidth and its MTU",
-                self.inner.name,
-                names.join(" and ")
-            )
-        })
+        let names: Vec<&str> = blockage.stuck.iter().filter_map(|id| Some(members.get(id)?.name.as_str())).collect();
+        format!(
+            "no write succeeds, because the link from {} to {} carries heartbeats but has not delivered the next \
+             write; check its bandwidth and its MTU",
+            self.inner.name,
+            names.join(" and ")
+        )
     }
 
     /// Names the links from this member among `broken`, if there are any.
     fn describe_outbound(&self, broken: &[Link]) -> Option<String> {
         let members = self.inner.peers.members();
-        let targets = broken.iter().filter(|(from, _)| *from == self.inner.id).filter_map(|(_, to)| members.get(to));
+        let ids = broken.iter().filter(|(from, _)| *from == self.inner.id).map(|(_, to)| *to);
+        let advice = if ids.clone().any(|id| self.inner.peers.answers_pings(id)) {
+            "small packets arrive but large ones do not, so check the MTU"
+        } else {
+            "check the firewalls and routes"
+        };
+        let targets = ids.filter_map(|id| members.get(&id));
         let targets: Vec<_> = targets.map(|member| format!("{} at {}", member.name, member.peer_address)).collect();
         (!targets.is_empty()).then(|| {
             format!(
-                "{} cannot reach the running member {}; check the firewalls and routes between them",
+                "{} cannot reach the running member {}; {advice} between them",
                 self.inner.name,
                 targets.join(" or ")
             )

@@ -94,7 +94,15 @@ impl PeerConnection {
     }
 
     fn data_connection(&self) -> Result<Connection, RpcError> {
+        self.check_not_stepping_down()?;
         self.peers.data_connection(self.target).ok_or_else(unknown_member)
+    }
+
+    fn check_not_stepping_down(&self) -> Result<(), RpcError> {
+        if self.peers.is_stepping_down.load(Ordering::Relaxed) {
+            return Err(RPCError::Unreachable(Unreachable::from_string("this leader is stepping down")));
+        }
+        Ok(())
     }
 
     /// Runs an RPC on the control connection until its deadline, or until that connection is given up.
@@ -130,6 +138,7 @@ impl PeerConnection {
     }
 
     async fn send_heartbeat(&mut self, rpc: AppendEntriesRequest<TypeConfig>) -> AppendResult {
+        self.check_not_stepping_down()?;
         if self.peers.heartbeats_paused.load(Ordering::Relaxed) {
             return Err(network_error("heartbeats are paused because no quorum responds"));
         }
@@ -175,7 +184,7 @@ impl PeerConnection {
         let mut client = peer_client(connection.channel.clone());
         let stalled = async {
             connection.traffic.stalled(stall_timeout).await;
-            connection.retired.cancel();
+            connection.retire_stalled();
         };
         let stream = self.call_until(&connection, stalled, client.append(requests)).await?.into_inner();
         let responses = AppendResponses { stream, connection, outstanding, stall_timeout, _source: source };
@@ -293,7 +302,12 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         let mut client = peer_client(connection.channel.clone());
         let chunks = futures::stream::unfold(sender, SnapshotSender::next);
         // No bytes pass while the member installs the snapshot.
-        let stalled = connection.traffic.stalled(option.soft_ttl());
+        let stalled = async {
+            tokio::select! {
+                () = connection.traffic.stalled(option.soft_ttl()) => {}
+                () = connection.record_transfer_steps(self.peers.timing().rpc_timeout()) => {}
+            }
+        };
         let response = tokio::select! {
             closed = cancel => return Err(StreamingError::Closed(closed)),
             response = self.call_until(&connection, stalled, client.install_snapshot(chunks)) => response?.into_inner(),

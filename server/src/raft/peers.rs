@@ -5,6 +5,7 @@
 use crate::pki::Identity;
 use crate::raft::Timing;
 use crate::raft::connections::{Connection, Slot};
+use crate::raft::data_link::{CHECK_BYTES, DataLink};
 use crate::raft::links::Links;
 use crate::raft::pings::{CALM_PING_INTERVAL, PING_INTERVAL, Pings, is_as_usual};
 use crate::runtime::beat;
@@ -69,6 +70,8 @@ pub(crate) struct Peers {
     timing: Timing,
     /// Set while this member leads without a quorum and lets its followers elect another.
     pub(super) heartbeats_paused: AtomicBool,
+    /// Set while this member leads, but sends neither heartbeats nor entries, because it cannot commit.
+    pub(super) is_stepping_down: AtomicBool,
     /// Set when another member reports that this one was removed.
     removed: watch::Sender<bool>,
     created_at: Instant,
@@ -102,6 +105,7 @@ impl Peers {
             transport: transport.clone(),
             timing,
             heartbeats_paused: AtomicBool::new(false),
+            is_stepping_down: AtomicBool::new(false),
             removed: watch::Sender::new(false),
             created_at: Instant::now(),
             last_leader_contact_ms: AtomicU64::new(0),
@@ -178,6 +182,10 @@ impl Peers {
         Some(self.get(id)?.data.get())
     }
 
+    pub(super) fn data_link(&self, id: u64) -> Option<Arc<DataLink>> {
+        Some(self.get(id)?.data.link.clone())
+    }
+
     /// Returns the channel for small requests to member `id`.
     pub(crate) fn channel(&self, id: u64) -> Option<Channel> {
         Some(self.control_connection(id)?.channel)
@@ -237,6 +245,49 @@ impl Peers {
         }
     }
 
+    pub(super) fn retire_data_connections(&self) {
+        for peer in self.read().values() {
+            peer.data.retire();
+        }
+    }
+
+    /// Returns whether member `id` answered its last ping.
+    pub(super) fn answers_pings(&self, id: u64) -> bool {
+        self.get(id).is_some_and(|peer| peer.pings.locked().response.is_some())
+    }
+
+    /// Runs the checks that stalled streams have asked for, forever.
+    pub(super) async fn check_data_links(&self) {
+        loop {
+            beat::sleep(PING_INTERVAL).await;
+            let mut running = self.other_ids();
+            running.retain(|id| self.answers_pings(*id));
+            // The other links show whether the fault is at this end, where another leader would not help.
+            if running.iter().filter_map(|id| self.data_link(*id)).any(|link| link.has_failed()) {
+                futures::future::join_all(running.into_iter().map(|id| self.check_data_link(id))).await;
+            }
+        }
+    }
+
+    async fn check_data_link(&self, id: u64) {
+        let Some(peer) = self.get(id) else { return };
+        let deadline = tokio::time::Instant::now() + self.timing.link_check_timeout();
+        let mut client = PeerHealthClient::new(peer.data.separate().channel);
+        let request = PingRequest { header: Some(self.header(id)), padding: vec![0; CHECK_BYTES] };
+        let has_passed = match tokio::time::timeout_at(deadline, client.ping(request)).await {
+            Ok(Ok(_)) => true,
+            Ok(Err(status)) => status.code() == tonic::Code::Unimplemented,
+            Err(_) => false,
+        };
+        if has_passed {
+            peer.data.link.record_delivery();
+            return;
+        }
+        // Each failure takes the same time, so that their number measures how long the fault has lasted.
+        tokio::time::sleep_until(deadline).await;
+        peer.data.link.record_failed_check();
+    }
+
     /// Measures the round trip to member `id`, and replaces the connection if there is no response. TCP alone may take
     /// minutes to recover after a partition heals.
     async fn ping(&self, id: u64) -> Option<()> {
@@ -244,7 +295,8 @@ impl Peers {
         let was_connected = peer.pings.locked().response.is_some();
         let timeout = if was_connected { self.timing.election_timeout() } else { self.timing.rpc_timeout() };
         let sent_at = Instant::now();
-        let response = tokio::time::timeout(timeout, client.ping(PingRequest { header: Some(self.header(id)) })).await;
+        let request = PingRequest { header: Some(self.header(id)), ..PingRequest::default() };
+        let response = tokio::time::timeout(timeout, client.ping(request)).await;
         let report = match &response {
             Ok(Ok(response)) => Some(response.get_ref().clone()),
             // The rejection by a release without this service takes a round trip too.
@@ -289,11 +341,11 @@ impl Peers {
         sender.inspect(|sender| sender.pings.locked().received_at = Some(Instant::now())).is_some()
     }
 
-    /// Returns the IDs of the members that answered their last ping, and of those that did not.
+    /// Returns the IDs of the members that both pings and large messages reach, and of the others.
     pub(super) fn reachability(&self) -> (Vec<u64>, Vec<u64>) {
         let peers = self.read();
         let pinged = peers.keys().copied().filter(|id| peers[id].pings.locked().sent_at.is_some());
-        pinged.partition(|id| peers[id].pings.locked().response.is_some())
+        pinged.partition(|id| peers[id].pings.locked().response.is_some() && !peers[id].data.link.has_failed())
     }
 
     /// Returns what the pings have shown about the other members.

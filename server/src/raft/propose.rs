@@ -28,6 +28,9 @@ pub(crate) const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(5);
 const NO_QUORUM: &str = "no quorum confirmed the write in time";
 const BUSY: &str = "too many requests: earlier writes are still being sent to the other servers";
 const LEASE_EXPIRED: &str = "no quorum has acknowledged the leader recently";
+const LINK_BLOCKED: &str = "this server's link to the leader does not carry large packets; try another server";
+/// An entry of this size fits in one packet on any link, with its headers.
+const SINGLE_PACKET_BYTES: usize = 1_000;
 /// Initial and maximum delay between retries. The delay doubles each time, and a leader change cuts it short.
 ///
 /// It starts small because a new leader rejects writes until a quorum has acknowledged it, which happens quickly and is
@@ -83,6 +86,10 @@ impl Consensus {
             let Some(leader) = leader.ok().and_then(Result::ok).and_then(|leader| *leader) else {
                 return Err(ProposeError::NotProposed(last_rejection));
             };
+            // It would not arrive, and would hold up the smaller writes behind it.
+            if entry.encoded().len() > SINGLE_PACKET_BYTES && self.is_leader_link_blocked() {
+                return Err(ProposeError::NotProposed(LINK_BLOCKED.into()));
+            }
             match self.propose_at(leader, entry.clone(), deadline).await {
                 Err(ProposeError::NotProposed(reason)) => last_rejection = reason,
                 Err(ProposeError::Unknown(reason)) if mutant::is_on(Mutant::RetryAsNew) => last_rejection = reason,
@@ -150,7 +157,8 @@ impl Consensus {
     /// Refuses a write on a leader that is cut off or stalled, so that it can safely be retried elsewhere.
     fn check_quorum(&self) -> Result<(), ProposeError> {
         self.check_disk()?;
-        let is_lost = self.inner.failover.quorum_lost.load(Ordering::Relaxed);
+        let is_lost = self.inner.failover.quorum_lost.load(Ordering::Relaxed)
+            || self.inner.peers.is_stepping_down.load(Ordering::Relaxed);
         if is_lost { Err(ProposeError::NotProposed(LEASE_EXPIRED.into())) } else { Ok(()) }
     }
 

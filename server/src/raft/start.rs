@@ -315,6 +315,7 @@ impl Consensus {
             drained: Arc::default(),
             failover: FailoverState::default(),
             cut_off: Arc::default(),
+            is_cut_off: AtomicBool::new(false),
             membership_lock: tokio::sync::Mutex::new(()),
             trace_contexts,
             storage_open,

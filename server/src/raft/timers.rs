@@ -8,6 +8,7 @@ use crate::raft::Consensus;
 use crate::raft::core_state;
 use crate::raft::election_timer::{ElectionTimer, Role, Tick};
 use crate::raft::network::PeerConnection;
+use crate::raft::replication_progress::is_quorum;
 use crate::runtime::beat;
 use crate::runtime::latency::FSYNC;
 use crate::storage::codec;
@@ -43,8 +44,7 @@ impl VoteState {
     }
 
     fn is_quorum(&self, members: &BTreeSet<u64>) -> bool {
-        let is_majority = |voters: &BTreeSet<u64>| voters.intersection(members).count() > voters.len() / 2;
-        !self.voter_sets.is_empty() && self.voter_sets.iter().all(is_majority)
+        is_quorum(&self.voter_sets, members)
     }
 }
 
@@ -69,6 +69,7 @@ impl Consensus {
             _ = self.run_election_timer(&campaign_due) => {}
             () = self.run_campaigns(&campaign_due) => {}
             () = self.inner.peers.ping_periodically() => {}
+            () = self.inner.peers.check_data_links() => {}
             () = self.watch_disk() => {}
             () = self.watch_links() => {}
         }

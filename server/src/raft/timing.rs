@@ -99,6 +99,17 @@ impl Timing {
     pub(super) fn link_timeout(self) -> Duration {
         5 * self.election_timeout.max(Duration::from_secs(1))
     }
+
+    /// Returns the deadline of a check of a link. Its result is known before the link that caused it counts as broken.
+    pub(super) fn link_check_timeout(self) -> Duration {
+        self.link_timeout() * 3 / 4
+    }
+
+    /// Returns how long a leader's entries may make no progress before it steps down. This outlasts the longest pause
+    /// that a replication stream tolerates, so a new connection has been tried by then.
+    pub(super) fn step_down_timeout(self) -> Duration {
+        8 * self.election_timeout.max(Duration::from_secs(1))
+    }
 }
 
 /// Converts a duration to whole milliseconds.

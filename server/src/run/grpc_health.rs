@@ -2,7 +2,7 @@
 //!
 //! The server and its services are `SERVING` once the cluster is initialized, with or without a quorum. Clients and
 //! load balancers stop using a server that is not, and one without a quorum still reports its status and serves stale reads.
-//! The name `readiness` also requires a leader. Nothing is `SERVING` while the disk is stalled.
+//! The name `readiness` also requires a leader whose writes arrive. Nothing is `SERVING` while the disk is stalled.
 
 use crate::api::objects::ObjectsService;
 use crate::raft::Consensus;
@@ -50,7 +50,11 @@ enum Stage {
 fn current(consensus: &Consensus) -> Stage {
     if !consensus.is_initialized() || consensus.is_stalled() {
         Stage::Unavailable
-    } else if consensus.has_active_leader() && !consensus.is_rejoining() && consensus.failure().is_none() {
+    } else if consensus.has_active_leader()
+        && !consensus.is_cut_off()
+        && !consensus.is_rejoining()
+        && consensus.failure().is_none()
+    {
         Stage::Ready
     } else {
         Stage::Serving

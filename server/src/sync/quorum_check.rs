@@ -2,7 +2,7 @@
 //!
 //! A server that has no quorum, or has stopped applying entries, cannot send changes to its nodes, and may be unable to
 //! report their heartbeats. It therefore disconnects them, so that they can move to another server before their leases
-//! expire. It ends its watches too.
+//! expire. It ends its watches too. So does a server whose link to the leader cannot carry the nodes' writes.
 //!
 //! A server that is merely slow keeps its nodes for a while. They would all register again elsewhere, which adds
 //! entries and handshakes to a cluster that may be overloaded already.
@@ -40,8 +40,8 @@ pub async fn monitor(consensus: Consensus, quorum_lost: Arc<Notify>, cancel: Can
 async fn check(consensus: &Consensus) -> Standing {
     let applied_before = consensus.status().applied_index;
     let (read, is_starved) = starvation::watch(consensus.read()).await;
-    match read {
-        _ if consensus.is_stalled() => Standing::CutOff,
+    let standing = match read {
+        _ if consensus.is_stalled() || consensus.is_leader_link_blocked() => Standing::CutOff,
         Ok(_) | Err(ReadError::Refused(_)) => Standing::Current,
         Err(ReadError::Behind { .. }) if consensus.is_leader() => Standing::Current,
         Err(_) if is_starved => Standing::Lagging,
@@ -51,7 +51,10 @@ async fn check(consensus: &Consensus) -> Standing {
             if has_entries || applied > applied_before { Standing::Lagging } else { Standing::CutOff }
         }
         Err(ReadError::NoLeader(_)) => Standing::CutOff,
-    }
+    };
+    // Without a leader the server is not ready anyway, and it must become so as soon as one is elected.
+    consensus.set_cut_off(matches!(standing, Standing::CutOff) && consensus.has_active_leader());
+    standing
 }
 
 async fn check_periodically<F: Future<Output = Standing>>(check: impl Fn() -> F, quorum_lost: &Notify) {

@@ -1,0 +1,76 @@
+//! Makes a leader step down if its heartbeats arrive but its [entries do not](super::replication_progress).
+//!
+//! It cannot transfer leadership, because no successor has its last entry. It falls silent instead, so the others hold
+//! an election. If that brings no new leader, it carries on.
+
+use crate::raft::Consensus;
+use crate::raft::replication_progress::{Blockage, Position, ReplicationProgress};
+use fairlead_proto::lock::MutexExt as _;
+use openraft::async_runtime::WatchReceiver as _;
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
+use tokio::time::{Instant, timeout};
+
+/// For this long after stepping down, a member campaigns only as a last resort.
+const HOLD_BACK: Duration = Duration::from_secs(300);
+/// The longest silence, in election timeouts. It leaves the others time for a split vote.
+const SILENT_TIMEOUTS: u32 = 5;
+
+impl Consensus {
+    /// Returns whether this member has lately stepped down.
+    pub(super) fn is_held_back(&self) -> bool {
+        self.inner.failover.held_back_until.locked().is_some()
+    }
+
+    /// Lets this member campaign again once [`HOLD_BACK`] has passed.
+    pub(super) fn expire_hold_back(&self) {
+        let expired = self.inner.failover.held_back_until.locked().take_if(|until| *until <= Instant::now());
+        if expired.is_some() {
+            self.update_election_eligibility();
+        }
+    }
+
+    /// Adds the followers' current positions to `progress`.
+    pub(super) fn observe_replication(&self, progress: &mut ReplicationProgress, elapsed: Duration) {
+        if self.inner.leader.borrow().is_some_and(|leader| leader != self.inner.id) {
+            *progress = ReplicationProgress::default();
+            return;
+        }
+        let metrics = self.inner.raft.metrics().borrow_watched().clone();
+        let mut responding = BTreeMap::new();
+        for (id, matched) in metrics.replication.unwrap_or_default() {
+            let responds = self.has_responded_within(id, self.timing().rpc_timeout()) && !self.is_member_stalled(id);
+            if responds && id != self.inner.id {
+                let transfer_steps = self.inner.peers.data_link(id).map_or(0, |link| link.transfer_steps());
+                responding.insert(id, Position { matched: matched.map(|entry| entry.index), transfer_steps });
+            }
+        }
+        progress.observe(&responding, metrics.last_log_index, elapsed);
+    }
+
+    /// Returns what has kept this leader from committing for `limit`, if anything has.
+    pub(super) fn blockage(&self, progress: &ReplicationProgress, limit: Duration) -> Option<Blockage> {
+        let stored = self.inner.raft.metrics().borrow_watched().membership_config.clone();
+        progress.blockage(self.inner.id, stored.membership().get_joint_config(), limit)
+    }
+
+    /// Stays silent until another member leads, or has had the time to get elected.
+    pub(super) async fn step_down(&self) {
+        tracing::warn!("this leader's heartbeats reach a quorum, but its writes do not; stepping down");
+        *self.inner.failover.held_back_until.locked() = Some(Instant::now() + HOLD_BACK);
+        self.update_election_eligibility();
+        let peers = &self.inner.peers;
+        peers.is_stepping_down.store(true, Ordering::Relaxed);
+        // Whatever arrives on a replication stream renews the lease too.
+        peers.retire_data_connections();
+
+        let mut leadership = self.subscribe_leadership();
+        let replaced = leadership.wait_for(|leader| leader.is_some_and(|leader| leader != self.inner.id));
+        let silence = SILENT_TIMEOUTS * self.timing().election_timeout() + self.election_allowance();
+        if timeout(silence, replaced).await.is_err() {
+            tracing::warn!("no other member is known to have been elected; sending heartbeats again");
+        }
+        peers.is_stepping_down.store(false, Ordering::Relaxed);
+    }
+}
