@@ -271,10 +271,7 @@ impl Transport {
     /// [`is_certificate_rejection`].
     pub async fn connect(&self, endpoint: Endpoint, name: &'static str) -> Result<Channel, tonic::transport::Error> {
         match (&self.config, simulation::network()) {
-            (None, None) if self.needs_own_connector(&endpoint) => {
-                endpoint.connect_with_connector(self.plain_connector()).await
-            }
-            (None, None) => endpoint.connect().await,
+            (None, None) => endpoint.connect_with_connector(self.plain_connector()).await,
             (None, Some(network)) => endpoint.connect_with_connector(simulated_connector(network)).await,
             (Some(_), _) => endpoint.connect_with_connector(self.connector(name.to_owned())).await,
         }
@@ -284,17 +281,10 @@ impl Transport {
     #[must_use]
     pub fn connect_lazy(&self, endpoint: &Endpoint, name: String) -> Channel {
         match (&self.config, simulation::network()) {
-            (None, None) if self.needs_own_connector(endpoint) => {
-                endpoint.connect_with_connector_lazy(self.plain_connector())
-            }
-            (None, None) => endpoint.connect_lazy(),
+            (None, None) => endpoint.connect_with_connector_lazy(self.plain_connector()),
             (None, Some(network)) => endpoint.connect_with_connector_lazy(simulated_connector(network)),
             (Some(_), _) => endpoint.connect_with_connector_lazy(self.connector(name)),
         }
-    }
-
-    fn needs_own_connector(&self, endpoint: &Endpoint) -> bool {
-        self.traffic.is_some() || has_host_name(endpoint)
     }
 
     fn plain_connector(
@@ -333,15 +323,15 @@ impl Transport {
     }
 }
 
-/// tonic's own connector would resolve the name through the host's resolver.
-fn has_host_name(endpoint: &Endpoint) -> bool {
-    endpoint.uri().host().is_some_and(|host| host.trim_matches(['[', ']']).parse::<std::net::IpAddr>().is_err())
-}
+/// How long the server's host may leave data unacknowledged. A keepalive would not notice a link that drops only this
+/// side's large packets, because the server's messages keep arriving. On a slow link, acknowledgements do too.
+const UNACKNOWLEDGED_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(6);
 
 async fn connect_plain(uri: http::Uri, traffic: Option<Traffic>) -> io::Result<TokioIo<Counted>> {
     let tcp =
         resolve::connect(&format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(7400))).await?;
     configure_socket(&tcp)?;
+    socket2::SockRef::from(&tcp).set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIMEOUT))?;
     Ok(TokioIo::new(Counted { tcp, traffic: traffic.unwrap_or_default() }))
 }
 
