@@ -5,13 +5,14 @@ use crate::storage::log::LogCache;
 use crate::storage::log_size::LogSize;
 use crate::storage::open::Database;
 use crate::storage::raft_types::{Entry, LogId, StoredMembership, Vote};
-use crate::storage::{codec, events, keys};
+use crate::storage::{SnapshotStore, codec, events, keys};
 use fairlead_proto::internal::v1::{self as wire, StateRecord, state_record::Kind};
 use fairlead_proto::v1::{Object, object};
 use rocksdb::{Direction, IteratorMode, ReadOptions};
 use std::collections::VecDeque;
 use std::iter::Peekable;
 use std::ops::Range;
+use std::path::Path;
 
 /// The Raft log as loaded from disk.
 #[derive(Default)]
@@ -47,6 +48,19 @@ pub struct LoadedState {
     pub generation: u64,
     /// Last revision of each stored event run.
     pub runs: VecDeque<u64>,
+}
+
+/// Reads and verifies the log, the state and the snapshot. The state takes longest, so a second thread reads the others.
+pub(super) fn read_all(
+    database: &Database,
+    snapshot_dir: &Path,
+) -> Result<(LoadedLog, LoadedState, SnapshotStore), String> {
+    std::thread::scope(|scope| {
+        let others = scope.spawn(|| (read_log(database), SnapshotStore::open(snapshot_dir.to_owned())));
+        let state = read_state(database);
+        let (log, snapshots) = others.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        Ok((log?, state?, snapshots?))
+    })
 }
 
 /// Reads a big-endian `u64` from the `meta` column family.

@@ -212,11 +212,9 @@ impl Storage {
         let damaged = |reason: String| OpenError::Damaged { path: path.to_owned(), why: reason };
         let mut founding = check_identity(&database, path, identity)?;
         let data_versions = DataVersions::read(&database).map_err(damaged)?;
-        let log = load::read_log(&database).map_err(damaged)?;
         super::oversized::migrate(&database).map_err(damaged)?;
-        let state = load::read_state(&database).map_err(damaged)?;
+        let (log, state, snapshots) = load::read_all(&database, &path.join("snapshot")).map_err(damaged)?;
         let returning = database.get(keys::META, keys::RETURNING).map_err(damaged)?;
-        let snapshots = SnapshotStore::open(path.join("snapshot")).map_err(damaged)?;
         let covered_index = state.applied.max(snapshots.last_log_id()).map(|id| id.index);
         if log.purged.map(|id| id.index) > covered_index {
             return Err(damaged("entries are missing between the stored state and the start of the log".into()));

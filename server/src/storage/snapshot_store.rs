@@ -14,9 +14,11 @@ use openraft::storage::RaftSnapshotBuilder;
 use sha2::{Digest as _, Sha256};
 use std::fs::File;
 use std::io;
+use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant, SystemTime};
 use tokio::io::AsyncWriteExt as _;
 
 const CURRENT_FILE: &str = "current";
@@ -24,6 +26,10 @@ const TEMP_SUFFIX: &str = ".partial";
 /// How much of the history a snapshot has. The file holds each event's object twice, and two files may exist at once. A
 /// member that installs it only lets watches resume from fewer revisions.
 const MAX_HISTORY_BYTES: usize = 32 << 20;
+
+/// How long an unchanged file counts as verified. openraft asks for the snapshot twice as it starts, and again for each
+/// attempt to send it.
+const VERIFICATION_LIFETIME: Duration = Duration::from_secs(60);
 
 /// A snapshot file with its metadata, in the form that openraft uses.
 pub type RaftSnapshot = openraft::alias::SnapshotOf<TypeConfig, SnapshotFile>;
@@ -39,6 +45,15 @@ struct Inner {
     /// Size of the current snapshot in bytes.
     length: AtomicU64,
     next_temp_id: AtomicU64,
+    verified: Mutex<Option<Verified>>,
+}
+
+/// The latest verification of the current snapshot.
+struct Verified {
+    /// The file's inode, length and modification time.
+    version: (u64, u64, SystemTime),
+    meta: SnapshotMeta,
+    at: Instant,
 }
 
 impl SnapshotStore {
@@ -53,6 +68,7 @@ impl SnapshotStore {
             last_log_id: Mutex::new(None),
             length: AtomicU64::new(0),
             next_temp_id: AtomicU64::new(0),
+            verified: Mutex::default(),
         }));
         let current = store.remove_temp_files().and_then(|()| store.current());
         let current =
@@ -105,8 +121,17 @@ impl SnapshotStore {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
             Err(error) => return Err(error),
         };
+        let metadata = file.metadata()?;
+        let version = (metadata.ino(), metadata.len(), metadata.modified()?);
         let snapshot = SnapshotFile::new(file, self.new_temp_path())?;
+        if let Some(verified) = &*self.0.verified.locked()
+            && verified.version == version
+            && verified.at.elapsed() < VERIFICATION_LIFETIME
+        {
+            return Ok(Some(RaftSnapshot { meta: verified.meta.clone(), snapshot }));
+        }
         let meta = snapshot.verify()?;
+        *self.0.verified.locked() = Some(Verified { version, meta: meta.clone(), at: Instant::now() });
         Ok(Some(RaftSnapshot { meta, snapshot }))
     }
 
@@ -124,6 +149,8 @@ impl SnapshotStore {
             return self.make_current(&self.copy_in(snapshot)?, last_log_id);
         }
         std::fs::rename(snapshot.temp_path(), self.0.directory.join(CURRENT_FILE))?;
+        // The next file may get the replaced one's inode.
+        self.0.verified.locked().take();
         failpoint::pass(Point::SnapshotNamed);
         File::open(&self.0.directory)?.sync_all()?;
         *current_log_id = last_log_id;
