@@ -2,7 +2,7 @@
 //! O(change), and equal sets have equal digests regardless of insertion order. It detects accidents, such as a lost
 //! delta or a diverged replica, but not forgery.
 
-use sha2::{Digest as _, Sha256};
+use ring::digest::{Context, SHA256};
 
 /// The sum of the hashes of a set's members.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -52,12 +52,12 @@ impl SetDigest {
 }
 
 fn hash(tag: u8, encoded: &[u8]) -> [u64; 4] {
-    let mut hasher = Sha256::new();
-    hasher.update([tag]);
+    let mut hasher = Context::new(&SHA256);
+    hasher.update(&[tag]);
     hasher.update(encoded);
-    let sum = hasher.finalize();
+    let sum = hasher.finish();
     let mut lanes = [0; 4];
-    for (lane, bytes) in lanes.iter_mut().zip(sum.chunks_exact(8)) {
+    for (lane, bytes) in lanes.iter_mut().zip(sum.as_ref().chunks_exact(8)) {
         *lane = bytes.iter().fold(0, |word, byte| (word << 8) | u64::from(*byte));
     }
     lanes

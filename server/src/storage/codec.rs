@@ -8,7 +8,7 @@ use fairlead_proto::internal::v1 as wire;
 use openraft::EntryPayload;
 use openraft::vote::RaftLeaderId as _;
 use prost::Message as _;
-use sha2::{Digest as _, Sha256};
+use ring::digest::{Context, SHA256};
 use std::collections::{BTreeMap, BTreeSet};
 
 #[cfg(not(without_compat))]
@@ -202,11 +202,11 @@ pub fn decode_log_record(index: u64, record: &[u8]) -> Result<Entry, CodecError>
 const CHECKSUM_LEN: usize = 8;
 
 fn checksum(index: u64, bytes: &[u8]) -> [u8; CHECKSUM_LEN] {
-    let mut hasher = Sha256::new();
-    hasher.update(index.to_be_bytes());
+    let mut hasher = Context::new(&SHA256);
+    hasher.update(&index.to_be_bytes());
     hasher.update(bytes);
     let mut checksum_bytes = [0; CHECKSUM_LEN];
-    checksum_bytes.copy_from_slice(&hasher.finalize()[..CHECKSUM_LEN]);
+    checksum_bytes.copy_from_slice(&hasher.finish().as_ref()[..CHECKSUM_LEN]);
     checksum_bytes
 }
 

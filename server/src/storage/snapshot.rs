@@ -12,7 +12,7 @@ use crate::storage::{codec, keys};
 use fairlead_proto::internal::v1::{self as wire, Session, StateRecord, state_record::Kind};
 use prost::Message;
 use prost::encoding::encode_varint;
-use sha2::{Digest as _, Sha256};
+use ring::digest::{Context, SHA256};
 use std::fs::File;
 use std::io::{self, BufReader, BufWriter, Read};
 use std::os::unix::fs::FileExt as _;
@@ -171,7 +171,7 @@ pub(super) fn encode_with_header<W: io::Write>(
     header: &wire::SnapshotMeta,
     state: &Snapshot,
 ) -> io::Result<W> {
-    let mut hasher = Sha256::new();
+    let mut hasher = Context::new(&SHA256);
     let mut put = |bytes: &[u8]| {
         hasher.update(bytes);
         writer.write_all(bytes)
@@ -185,8 +185,8 @@ pub(super) fn encode_with_header<W: io::Write>(
         put(&length)?;
         put(&record)?;
     }
-    let checksum = hasher.finalize();
-    writer.write_all(&checksum)?;
+    let checksum = hasher.finish();
+    writer.write_all(checksum.as_ref())?;
     writer.flush()?;
     Ok(writer)
 }
@@ -208,7 +208,7 @@ impl Read for FileCursor {
 /// Reads and hashes a snapshot file up to its trailing checksum.
 struct ChecksumReader<R> {
     inner: BufReader<R>,
-    hasher: Sha256,
+    hasher: Context,
     /// Number of unread bytes before the checksum.
     remaining: u64,
 }
@@ -218,8 +218,11 @@ impl<R: Read> ChecksumReader<R> {
         let Some(body_len) = length.checked_sub(CHECKSUM_LEN).filter(|body_len| *body_len >= MAGIC.len() as u64) else {
             return Err(damaged("the file is too short"));
         };
-        let mut reader =
-            Self { inner: BufReader::with_capacity(BUFFER_BYTES, source), hasher: Sha256::new(), remaining: body_len };
+        let mut reader = Self {
+            inner: BufReader::with_capacity(BUFFER_BYTES, source),
+            hasher: Context::new(&SHA256),
+            remaining: body_len,
+        };
         let mut magic = [0; MAGIC.len()];
         reader.read_exact(&mut magic)?;
         if magic != MAGIC {
@@ -255,7 +258,7 @@ impl<R: Read> ChecksumReader<R> {
     fn finish(mut self) -> io::Result<()> {
         let mut checksum = [0; CHECKSUM_LEN as usize];
         self.inner.read_exact(&mut checksum)?;
-        if self.remaining == 0 && self.hasher.finalize()[..] == checksum {
+        if self.remaining == 0 && self.hasher.finish().as_ref() == checksum {
             return Ok(());
         }
         Err(damaged("the checksum does not match"))
