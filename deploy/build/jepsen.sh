@@ -42,6 +42,6 @@ else
   upgrade_from_release 16
   # Not "disk": it damages members' files, and what it finds needs hours to be rare.
   "$harness" run kill pause partition one-way loss clock power behind replace members upgrade clients agents five \
-    pools owners silence distance bandwidth moves hang ranges --fairlead "$program" --earlier "$earlier" --kubectl "$kubectl" --seconds 16 --seed "$seed" --store "$store"
+    pools owners silence distance bandwidth mtu moves hang ranges --fairlead "$program" --earlier "$earlier" --kubectl "$kubectl" --seconds 16 --seed "$seed" --store "$store"
   "$harness" mutants --count 3 --fairlead "$target/mutants/fairlead" --seconds 20 --seed "$seed" --store "$store/mutants"
 fi

@@ -12,7 +12,7 @@ LIFECYCLE_SEEDS = range(1, 31)
 RELEASES_WITH_INIT = ("0.3.0", "0.4.0")
 # Those that need no other build. `make jepsen` runs them all.
 JEPSEN_SCENARIOS = """crash kill pause partition one-way loss clock power behind replace members clients agents five
-    pools owners silence distance bandwidth moves hang ranges"""
+    pools owners silence distance bandwidth mtu moves hang ranges"""
 
 
 def demo(client, mode, **fields):

@@ -311,12 +311,19 @@ impl Cluster {
     /// Returns a `fairlead` CLI command that runs on the harness's host with admin access to all servers.
     #[must_use]
     pub fn cli_command(&self) -> Command {
+        self.cli_command_from(Host::Server(1))
+    }
+
+    /// Like [`Cluster::cli_command`], with the server that the command tries first.
+    pub(crate) fn cli_command_from(&self, first: Host) -> Command {
+        let others = self.server_hosts().filter(|host| *host != first);
+        let servers: Vec<String> = std::iter::once(first).chain(others).map(arguments::grpc_address).collect();
         let mut command = self.hosts.command(Host::Client, &self.program.to_string_lossy());
         match &self.admin {
             Some(admin) => command.arg("--config").arg(admin),
             None => command.arg("--insecure"),
         };
-        command.args(["--server", &self.server_addresses()]).env("FAIRLEAD_MEMBER_CACHE", "off");
+        command.args(["--server", &servers.join(",")]).env("FAIRLEAD_MEMBER_CACHE", "off");
         command
     }
 

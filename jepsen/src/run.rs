@@ -7,6 +7,7 @@
 mod bandwidth;
 mod checks;
 mod hung_disks;
+mod large_packets;
 mod pod_ranges;
 mod procedures;
 mod programmed;
@@ -345,7 +346,7 @@ async fn wait_for_pools(context: &RunContext, pools: JoinHandle<()>) -> Verdict 
 }
 
 /// Runs the checks that wait, under load, for the large Service, the peer addresses and the time to be in order, and
-/// those that need a disk to hang while there is no other fault.
+/// those that need a disk to hang, or a wrong MTU, while there is no other fault.
 async fn check_recovery(
     context: &Arc<RunContext>,
     scenario: &scenario::Scenario,
@@ -367,6 +368,9 @@ async fn check_recovery(
     }
     if scenario.hangs_disks() {
         checks.push(("hung disks", hung_disks::check(context, random).await));
+    }
+    if scenario.drops_large_packets() {
+        checks.push(("large packets", large_packets::check(context, random).await));
     }
     if scenario.clocks {
         let worker = Worker::new(context.clone(), random.fork(), 1);

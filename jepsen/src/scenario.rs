@@ -254,8 +254,17 @@ const FAILOVER: [Scenario; 4] = [
     },
 ];
 
-/// The scenarios in which servers are far apart, have slow links or change their addresses.
-const TOPOLOGY: [Scenario; 3] = [
+/// The scenarios in which servers are far apart, have poor links or change their addresses.
+const TOPOLOGY: [Scenario; 4] = [
+    Scenario {
+        name: "mtu",
+        about: "after leadership transfers, a server's link drops large packets in one or both directions, over TLS",
+        // The drops have their own sequence.
+        faults: &[Kind::TransferLeader],
+        servers: 3,
+        clocks: false,
+        disks: false,
+    },
     Scenario {
         name: "bandwidth",
         about: "bursts of large writes among small ones, while the servers' links carry 1 to 20 Mbit/s",
@@ -342,6 +351,11 @@ impl Scenario {
         self.name == "moves"
     }
 
+    /// Returns whether a server's link drops large packets.
+    pub(crate) fn drops_large_packets(&self) -> bool {
+        self.name == "mtu"
+    }
+
     /// Returns whether disks hang.
     pub(crate) fn hangs_disks(&self) -> bool {
         matches!(self.name, "hang" | "all")
@@ -385,7 +399,7 @@ impl Scenario {
     /// certificate issued by a clock that is an hour ahead is not valid yet.
     #[must_use]
     pub fn uses_tls(&self) -> bool {
-        self.faults.contains(&Kind::RotateAuthority) && !self.clocks
+        (self.faults.contains(&Kind::RotateAuthority) || self.drops_large_packets()) && !self.clocks
     }
 }
 

@@ -111,7 +111,7 @@ impl Cluster {
     }
 }
 
-fn grpc_address(server: Host) -> String {
+pub(super) fn grpc_address(server: Host) -> String {
     format!("{}:{GRPC_PORT}", server.address())
 }
 

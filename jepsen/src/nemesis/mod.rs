@@ -10,6 +10,7 @@ pub(crate) mod hang;
 pub mod hosts;
 mod members;
 pub(crate) mod moves;
+pub(crate) mod mtu;
 pub mod network;
 mod power;
 pub(crate) mod procedures;
