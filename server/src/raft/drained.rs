@@ -18,7 +18,7 @@ use std::time::Duration;
 /// First machine version that stores the drained flag in the replicated state.
 const PERSISTED_DRAIN_VERSION: u32 = 2;
 /// How long a drained member waits without a leader before it campaigns. This gives the others several elections.
-const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
+pub(super) const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a drained member checks for a leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -117,6 +117,15 @@ impl Consensus {
         }
     }
 
+    /// Returns how long this member leaves the election to the others.
+    fn last_resort_delay(&self) -> Duration {
+        if self.is_drained() {
+            return LEADERLESS_TIMEOUT;
+        }
+        // The others get one election. No more, because they too may have stepped down, and writes have waited already.
+        2 * self.timing().election_timeout()
+    }
+
     /// Campaigns if no other member gets elected. A drained member then transfers leadership as soon as possible.
     pub(super) async fn lead_as_last_resort(self) {
         let mut leaderless = Duration::ZERO;
@@ -136,7 +145,8 @@ impl Consensus {
             match leader {
                 None => {
                     leaderless += POLL_INTERVAL;
-                    if leaderless == LEADERLESS_TIMEOUT {
+                    let is_campaigning = self.inner.failover.is_last_resort.load(Ordering::Relaxed);
+                    if !is_campaigning && leaderless >= self.last_resort_delay() {
                         tracing::warn!("no other member was elected; campaigning as a last resort");
                         self.inner.failover.is_last_resort.store(true, Ordering::Relaxed);
                         self.inner.raft.runtime_config().elect(true);

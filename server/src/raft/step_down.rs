@@ -4,6 +4,7 @@
 //! an election. If that brings no new leader, it carries on.
 
 use crate::raft::Consensus;
+use crate::raft::drained::LEADERLESS_TIMEOUT;
 use crate::raft::replication_progress::{Blockage, Position, ReplicationProgress};
 use fairlead_proto::lock::MutexExt as _;
 use openraft::async_runtime::WatchReceiver as _;
@@ -14,7 +15,7 @@ use tokio::time::{Instant, timeout};
 
 /// For this long after stepping down, a member campaigns only as a last resort.
 const HOLD_BACK: Duration = Duration::from_secs(300);
-/// The longest silence, in election timeouts. It leaves the others time for a split vote.
+/// The election timeouts for which the others may be in an election. This leaves time for a split vote.
 const SILENT_TIMEOUTS: u32 = 5;
 
 impl Consensus {
@@ -67,7 +68,9 @@ impl Consensus {
 
         let mut leadership = self.subscribe_leadership();
         let replaced = leadership.wait_for(|leader| leader.is_some_and(|leader| leader != self.inner.id));
-        let silence = SILENT_TIMEOUTS * self.timing().election_timeout() + self.election_allowance();
+        let election = SILENT_TIMEOUTS * self.timing().election_timeout() + self.election_allowance();
+        // The only possible successor may be one that campaigns as a last resort.
+        let silence = LEADERLESS_TIMEOUT + election;
         if timeout(silence, replaced).await.is_err() {
             tracing::warn!("no other member is known to have been elected; sending heartbeats again");
         }
