@@ -271,7 +271,7 @@ impl Transport {
     /// [`is_certificate_rejection`].
     pub async fn connect(&self, endpoint: Endpoint, name: &'static str) -> Result<Channel, tonic::transport::Error> {
         match (&self.config, simulation::network()) {
-            (None, None) => endpoint.connect_with_connector(self.plain_connector()).await,
+            (None, None) => endpoint.connect_with_connector(self.plain_connector(name)).await,
             (None, Some(network)) => endpoint.connect_with_connector(simulated_connector(network)).await,
             (Some(_), _) => endpoint.connect_with_connector(self.connector(name.to_owned())).await,
         }
@@ -281,7 +281,7 @@ impl Transport {
     #[must_use]
     pub fn connect_lazy(&self, endpoint: &Endpoint, name: String) -> Channel {
         match (&self.config, simulation::network()) {
-            (None, None) => endpoint.connect_with_connector_lazy(self.plain_connector()),
+            (None, None) => endpoint.connect_with_connector_lazy(self.plain_connector(&name)),
             (None, Some(network)) => endpoint.connect_with_connector_lazy(simulated_connector(network)),
             (Some(_), _) => endpoint.connect_with_connector_lazy(self.connector(name)),
         }
@@ -289,15 +289,17 @@ impl Transport {
 
     fn plain_connector(
         &self,
+        name: &str,
     ) -> impl tower::Service<
         http::Uri,
         Response = TokioIo<Counted>,
         Error = io::Error,
-        Future = impl Future<Output = io::Result<TokioIo<Counted>>> + Send,
+        Future = impl Future<Output = io::Result<TokioIo<Counted>>> + Send + use<>,
     > + Send
-    + 'static {
+    + use<> {
         let traffic = self.traffic.clone();
-        tower::service_fn(move |uri| connect_plain(uri, traffic.clone()))
+        let timeout = unacknowledged_timeout(name);
+        tower::service_fn(move |uri| connect_plain(uri, traffic.clone(), timeout))
     }
 
     fn connector(
@@ -315,7 +317,8 @@ impl Transport {
             let (transport, name) = (transport.clone(), name.clone());
             async move {
                 let config = transport.config().ok_or_else(|| std::io::Error::other("TLS is not configured"))?;
-                let tcp = connect_plain(uri, transport.traffic.clone()).await?.into_inner();
+                let tcp =
+                    connect_plain(uri, transport.traffic.clone(), unacknowledged_timeout(&name)).await?.into_inner();
                 let stream = handshake(&config, name, tcp).await;
                 stream.map(TokioIo::new).map_err(|error| rejection::explain(error, &config))
             }
@@ -323,16 +326,24 @@ impl Transport {
     }
 }
 
-/// How long the server's host may leave data unacknowledged. A keepalive would not notice a link that drops only this
-/// side's large packets, because the server's messages keep arriving. On a slow link, acknowledgements do too.
-const UNACKNOWLEDGED_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(6);
+/// Returns how long the host of the server `name` may leave data unacknowledged. A keepalive would not notice a link that
+/// drops only this side's large packets, because the server's messages keep arriving.
+///
+/// Members judge their streams to each other themselves, with limits that follow `--election-timeout`.
+fn unacknowledged_timeout(name: &str) -> Option<Duration> {
+    (name == SERVER_NAME).then_some(Duration::from_secs(6))
+}
 
-async fn connect_plain(uri: http::Uri, traffic: Option<Traffic>) -> io::Result<TokioIo<Counted>> {
+async fn connect_plain(
+    uri: http::Uri,
+    traffic: Option<Traffic>,
+    unacknowledged_timeout: Option<Duration>,
+) -> io::Result<TokioIo<Counted>> {
     let tcp =
         resolve::connect(&format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(7400))).await?;
     configure_socket(&tcp)?;
-    socket2::SockRef::from(&tcp).set_tcp_user_timeout(Some(UNACKNOWLEDGED_TIMEOUT))?;
-    Ok(TokioIo::new(Counted { tcp, traffic: traffic.unwrap_or_default() }))
+    socket2::SockRef::from(&tcp).set_tcp_user_timeout(unacknowledged_timeout)?;
+    Ok(TokioIo::new(Counted::new(tcp, traffic.unwrap_or_default())))
 }
 
 async fn handshake(

@@ -16,13 +16,27 @@ const MAX_UNSENT_BYTES: u32 = 32 * 1024;
 
 /// The bytes that have been read and written on some connections. Clones share the count.
 #[derive(Clone, Debug, Default)]
-pub struct Traffic(Arc<AtomicUsize>);
+pub struct Traffic(Arc<Counts>);
+
+#[derive(Debug, Default)]
+struct Counts {
+    bytes: AtomicUsize,
+    resumed_writes: AtomicUsize,
+}
 
 impl Traffic {
     /// Returns a function that tells whether a transfer has made progress since this call.
     pub fn progress(&self) -> impl Fn() -> bool + use<> {
-        let (bytes, before) = (self.0.clone(), self.0.load(Ordering::Relaxed));
-        move || bytes.load(Ordering::Relaxed).wrapping_sub(before) >= MIN_PROGRESS_BYTES
+        let counts = self.0.clone();
+        let before = counts.bytes.load(Ordering::Relaxed);
+        move || counts.bytes.load(Ordering::Relaxed).wrapping_sub(before) >= MIN_PROGRESS_BYTES
+    }
+
+    /// Returns how often a socket that was full has taken more. Only the other end's acknowledgements make room, whereas
+    /// even a link that delivers nothing takes as many bytes as fit in the buffers.
+    #[must_use]
+    pub fn resumed_writes(&self) -> usize {
+        self.0.resumed_writes.load(Ordering::Relaxed)
     }
 
     /// Completes once a `period` has passed without progress.
@@ -37,7 +51,7 @@ impl Traffic {
     }
 
     fn add(&self, bytes: usize) {
-        self.0.fetch_add(bytes, Ordering::Relaxed);
+        self.0.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 }
 
@@ -55,15 +69,25 @@ pub fn configure_socket(tcp: &TcpStream) -> io::Result<()> {
 
 /// A connection whose bytes count towards a [`Traffic`].
 pub(super) struct Counted {
-    pub(super) tcp: TcpStream,
-    pub(super) traffic: Traffic,
+    tcp: TcpStream,
+    traffic: Traffic,
+    /// Whether the last write found the socket full.
+    is_full: bool,
 }
 
 impl Counted {
-    fn count(&self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
+    pub(super) fn new(tcp: TcpStream, traffic: Traffic) -> Self {
+        Self { tcp, traffic, is_full: false }
+    }
+
+    fn count(&mut self, written: Poll<io::Result<usize>>) -> Poll<io::Result<usize>> {
         if let Poll::Ready(Ok(bytes)) = written {
             self.traffic.add(bytes);
+            if self.is_full {
+                self.traffic.0.resumed_writes.fetch_add(1, Ordering::Relaxed);
+            }
         }
+        self.is_full = written.is_pending();
         written
     }
 }
@@ -109,6 +133,27 @@ impl AsyncWrite for Counted {
 mod tests {
     use super::*;
     use tokio::time::{Instant, sleep};
+
+    #[tokio::test]
+    async fn write_resumes_only_once_the_other_end_takes_data() {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let tcp = TcpStream::connect(listener.local_addr().unwrap()).await.unwrap();
+        let (mut receiver, _) = listener.accept().await.unwrap();
+        configure_socket(&tcp).unwrap();
+        let traffic = Traffic::default();
+        let mut sender = Counted::new(tcp, traffic.clone());
+        let mut fill = async || {
+            let block = [0; 4096];
+            while tokio::time::timeout(Duration::from_millis(500), sender.write(&block)).await.is_ok() {}
+            traffic.resumed_writes()
+        };
+        let when_full = fill().await;
+        assert_eq!(fill().await, when_full);
+        let mut received = vec![0; traffic.0.bytes.load(Ordering::Relaxed)];
+        receiver.read_exact(&mut received).await.unwrap();
+        assert!(fill().await > when_full);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn transfer_stalls_only_when_no_more_than_pings_pass() {

@@ -104,8 +104,6 @@ impl AppendResponses {
     pub(super) async fn next(mut self) -> Option<(AppendResult, Option<Self>)> {
         let fail = |reason| Some((Err(network_error(reason)), None));
         let mut pauses = 0;
-        // Even a link that delivers nothing takes as much as fits in the buffers.
-        let mut are_buffers_filled = false;
         loop {
             let awaited_bytes = self.outstanding.oldest_bytes();
             let has_progressed = self.connection.traffic.progress();
@@ -129,12 +127,7 @@ impl AppendResponses {
                 (Err(_), Some(bytes)) => bytes,
             };
             pauses = if has_progressed() { 0 } else { pauses + 1 };
-            let is_transfer = awaited_bytes >= MIN_SAMPLE_BYTES;
-            if is_transfer && are_buffers_filled && pauses == 0 {
-                self.connection.link.record_transfer_step();
-            }
-            are_buffers_filled = true;
-            let max_pauses = if is_transfer { MAX_TRANSFER_PAUSES } else { 1 };
+            let max_pauses = if awaited_bytes < MIN_SAMPLE_BYTES { 1 } else { MAX_TRANSFER_PAUSES };
             if pauses >= max_pauses {
                 // A middlebox may have dropped the connection silently.
                 self.connection.retire_stalled();

@@ -37,19 +37,6 @@ impl Connection {
         self.retired.cancel();
     }
 
-    /// Records each `period` in which a transfer that has just begun makes progress. Never completes.
-    pub(super) async fn record_transfer_steps(&self, period: Duration) {
-        // Even a link that delivers nothing takes as much as fits in the buffers.
-        tokio::time::sleep(period).await;
-        loop {
-            let has_progressed = self.traffic.progress();
-            tokio::time::sleep(period).await;
-            if has_progressed() {
-                self.link.record_transfer_step();
-            }
-        }
-    }
-
     /// Returns whether both are handles of one connection.
     pub(super) fn is_same_as(&self, other: &Self) -> bool {
         self.retired == other.retired
@@ -104,14 +91,14 @@ impl Slot {
     pub(super) fn get(&self) -> Connection {
         let mut current = self.current.locked();
         if current.retired.is_cancelled() {
-            *current = self.separate();
+            *current = connect(&self.transport, &self.endpoint, &self.name, &self.link);
         }
         current.clone()
     }
 
     /// Returns a further connection, which holds up nothing else if it stalls.
-    pub(super) fn separate(&self) -> Connection {
-        connect(&self.transport, &self.endpoint, &self.name, &self.link)
+    pub(super) fn separate(&self, connect_timeout: Duration) -> Connection {
+        connect(&self.transport, &self.endpoint.clone().connect_timeout(connect_timeout), &self.name, &self.link)
     }
 
     pub(super) fn retire(&self) {

@@ -3,7 +3,7 @@
 //! Pings and heartbeats fit in any packet, so they pass a link that drops full-size ones. A stream that stalls therefore
 //! starts *checks*: pings that are larger than any packet, in both directions. They repeat until one passes.
 
-use std::sync::atomic::{AtomicU32, AtomicU64, Ordering::Relaxed};
+use std::sync::atomic::{AtomicU32, Ordering::Relaxed};
 
 /// The padding of a check, which exceeds a jumbo frame.
 pub(super) const CHECK_BYTES: usize = 10_000;
@@ -14,7 +14,6 @@ const LASTING_FAILURES: u32 = 3;
 pub(super) struct DataLink {
     /// The failed checks in a row. A stalled stream counts as the first.
     failures: AtomicU32,
-    transfer_steps: AtomicU64,
 }
 
 impl DataLink {
@@ -38,16 +37,5 @@ impl DataLink {
     /// Returns whether the link has failed for so long that waiting is no remedy.
     pub(super) fn is_blocked(&self) -> bool {
         self.failures.load(Relaxed) >= LASTING_FAILURES
-    }
-
-    /// Records that a transfer has moved on since the buffers on its way were filled.
-    pub(super) fn record_transfer_step(&self) {
-        self.transfer_steps.fetch_add(1, Relaxed);
-        // A check may be late on the link that this transfer fills.
-        self.record_delivery();
-    }
-
-    pub(super) fn transfer_steps(&self) -> u64 {
-        self.transfer_steps.load(Relaxed)
     }
 }

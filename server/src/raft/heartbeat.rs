@@ -1,11 +1,21 @@
-//! The `PeerHealth` gRPC service: heartbeats and pings.
+//! The `PeerHealth` gRPC service: heartbeats and pings, whose responses do not wait for the disk.
+//!
+//! openraft answers no heartbeat while it installs a snapshot, which would cost the leader its quorum if that needs this
+//! member. A heartbeat acknowledges no entries, only the leader's vote, so that wait is not needed.
+//!
+//! Invariant: a heartbeat succeeds only if this member held the sender's vote after the heartbeat had arrived.
 
 use crate::pki::Identity;
 use crate::raft::Consensus;
+use crate::raft::core_state;
 use crate::raft::messages::{decode_append_request, encode_append_response};
 use crate::raft::service::{PeerService, split_request};
 use fairlead_proto::internal::v1::{AppendRequest, AppendResponse, PingRequest, PingResponse, peer_health_server};
+use std::time::Duration;
 use tonic::{Request, Response, Status};
+
+/// How long to wait for openraft's own response, which also reports a log that lacks acknowledged entries.
+const RESPONSE_WAIT: Duration = Duration::from_millis(20);
 
 #[tonic::async_trait]
 impl peer_health_server::PeerHealth for PeerService {
@@ -34,7 +44,17 @@ impl PeerService {
         }
         let raft = &self.consensus()?.inner.raft;
         self.peers.record_leader_contact(request.header.as_ref().map_or(0, |header| header.from));
-        let result = raft.append_entries(decode_append_request(request)?).await;
+        let heartbeat = decode_append_request(request)?;
+        let vote = heartbeat.vote;
+        let holds_vote = async {
+            tokio::time::sleep(RESPONSE_WAIT).await;
+            core_state::read(raft, move |state| *state.vote_ref() == vote).await
+        };
+        let result = tokio::select! {
+            biased;
+            result = raft.append_entries(heartbeat) => result,
+            Some(true) = holds_vote => Ok(Ok(None)),
+        };
         let result = result.map_err(|error| Status::unavailable(error.to_string()))?;
         // A heartbeat acknowledges the leader's vote, and no entry.
         Ok(encode_append_response(result.map(|_| None)))

@@ -96,7 +96,7 @@ impl Consensus {
         let names: Vec<&str> = blockage.stuck.iter().filter_map(|id| Some(members.get(id)?.name.as_str())).collect();
         format!(
             "no write succeeds, because the link from {} to {} carries heartbeats but has not delivered the next \
-             write; check its bandwidth and its MTU",
+             write; check its bandwidth and its MTU, and the disks",
             self.inner.name,
             names.join(" and ")
         )

@@ -67,7 +67,7 @@ mod tests {
         let works = |from: u64, to: u64| !broken.contains(&(from, to));
         let report = |from: u64| {
             let (reachable, unreachable) = (1..=size).filter(|to| *to != from).partition(|to| works(from, *to));
-            (from, PingResponse { reachable, unreachable, may_lead: true, disk_stalled: false })
+            (from, PingResponse { reachable, unreachable, may_lead: true, ..PingResponse::default() })
         };
         Links {
             own_id,

@@ -302,12 +302,7 @@ impl RaftNetworkV2<TypeConfig> for PeerConnection {
         let mut client = peer_client(connection.channel.clone());
         let chunks = futures::stream::unfold(sender, SnapshotSender::next);
         // No bytes pass while the member installs the snapshot.
-        let stalled = async {
-            tokio::select! {
-                () = connection.traffic.stalled(option.soft_ttl()) => {}
-                () = connection.record_transfer_steps(self.peers.timing().rpc_timeout()) => {}
-            }
-        };
+        let stalled = connection.traffic.stalled(option.soft_ttl());
         let response = tokio::select! {
             closed = cancel => return Err(StreamingError::Closed(closed)),
             response = self.call_until(&connection, stalled, client.install_snapshot(chunks)) => response?.into_inner(),

@@ -272,14 +272,17 @@ impl Peers {
     async fn check_data_link(&self, id: u64) {
         let Some(peer) = self.get(id) else { return };
         let deadline = tokio::time::Instant::now() + self.timing.link_check_timeout();
-        let mut client = PeerHealthClient::new(peer.data.separate().channel);
+        let mut client = PeerHealthClient::new(peer.data.separate(self.timing.link_check_timeout()).channel);
+        let traffic = peer.data.get().traffic;
+        let resumed_before = traffic.resumed_writes();
         let request = PingRequest { header: Some(self.header(id)), padding: vec![0; CHECK_BYTES] };
         let has_passed = match tokio::time::timeout_at(deadline, client.ping(request)).await {
             Ok(Ok(_)) => true,
             Ok(Err(status)) => status.code() == tonic::Code::Unimplemented,
             Err(_) => false,
         };
-        if has_passed {
+        // A check may be late on a link that a transfer fills.
+        if has_passed || traffic.resumed_writes() > resumed_before {
             peer.data.link.record_delivery();
             return;
         }

@@ -2,6 +2,9 @@
 //!
 //! A follower is *stuck* while it answers heartbeats and lacks entries, but neither acknowledges one nor receives a part
 //! of one. On a slow link it keeps receiving, so it is never stuck for long.
+//!
+//! A follower that acknowledges entries but answers no ping is stuck too. The leader is then left with one old connection,
+//! which carries neither reads nor a hand-over, because the handshake of a new one has large packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -11,8 +14,9 @@ use std::time::Duration;
 pub(super) struct Position {
     /// The last index that it has acknowledged in this term.
     pub(super) matched: Option<u64>,
-    /// Grows while a large transfer to it is under way.
-    pub(super) transfer_steps: u64,
+    /// Grows while it receives a large transfer. A new connection starts at zero.
+    pub(super) transfer_steps: usize,
+    pub(super) misses_pings: bool,
 }
 
 #[derive(Default)]
@@ -44,7 +48,10 @@ impl ReplicationProgress {
             let follower = self.followers.entry(*id).or_default();
             // A leader that is elected again forgets what was acknowledged, which is no progress.
             let position = Position { matched: seen.matched.or(follower.position.matched), ..*seen };
-            let is_stuck = position == follower.position && position.matched < last_index;
+            let is_receiving = position.transfer_steps > follower.position.transfer_steps;
+            let has_advanced = is_receiving || position.matched != follower.position.matched;
+            let lacks_entries = !has_advanced && position.matched < last_index;
+            let is_stuck = lacks_entries || position.misses_pings;
             follower.stuck_for = if is_stuck { follower.stuck_for + elapsed } else { Duration::ZERO };
             follower.position = position;
         }
@@ -73,10 +80,12 @@ mod tests {
     const LAST_INDEX: u64 = 100;
     /// A follower's position at each second, or `None` while it does not respond.
     type Behaviour = fn(u64) -> Option<Position>;
-    const STUCK: Behaviour = |_| Some(Position { matched: Some(7), transfer_steps: 0 });
-    const CURRENT: Behaviour = |_| Some(Position { matched: Some(LAST_INDEX), transfer_steps: 0 });
-    const CATCHING_UP: Behaviour = |second| Some(Position { matched: Some(second / 5), transfer_steps: 0 });
-    const RECEIVING: Behaviour = |second| Some(Position { matched: Some(7), transfer_steps: second / 5 });
+    const STUCK: Behaviour = |_| Some(Position { matched: Some(7), transfer_steps: 0, misses_pings: false });
+    const CURRENT: Behaviour = |_| Some(Position { matched: Some(LAST_INDEX), transfer_steps: 0, misses_pings: false });
+    const CATCHING_UP: Behaviour =
+        |second| Some(Position { matched: Some(second / 5), transfer_steps: 0, misses_pings: false });
+    const RECEIVING: Behaviour =
+        |second| Some(Position { matched: Some(7), transfer_steps: second as usize / 5, misses_pings: false });
     const DOWN: Behaviour = |_| None;
 
     /// Returns the first second at which leader 0 is blocked, and whether it can be replaced then.
@@ -109,6 +118,13 @@ mod tests {
     }
 
     #[test]
+    fn leader_that_cannot_open_connections_is_blocked() {
+        let unreachable: Behaviour = |second| Some(Position { misses_pings: true, ..CURRENT(second)? });
+        assert_eq!(first_blockage(&[unreachable, unreachable]), Some((7, true)));
+        assert_eq!(first_blockage(&[unreachable, CURRENT]), None);
+    }
+
+    #[test]
     fn time_without_responses_does_not_count() {
         let returning: Behaviour = |second| STUCK(second).filter(|_| second == 0 || second > 30);
         assert_eq!(first_blockage(&[returning, returning]), Some((38, true)));
@@ -117,7 +133,7 @@ mod tests {
     #[test]
     fn own_reelection_is_no_progress() {
         let forgotten: Behaviour =
-            |second| Some(Position { matched: (second % 4 < 2).then_some(7), transfer_steps: 0 });
+            |second| Some(Position { matched: (second % 4 < 2).then_some(7), transfer_steps: 0, misses_pings: false });
         assert_eq!(first_blockage(&[forgotten, forgotten]), Some((8, true)));
     }
 }

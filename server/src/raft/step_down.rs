@@ -43,8 +43,11 @@ impl Consensus {
         for (id, matched) in metrics.replication.unwrap_or_default() {
             let responds = self.has_responded_within(id, self.timing().rpc_timeout()) && !self.is_member_stalled(id);
             if responds && id != self.inner.id {
-                let transfer_steps = self.inner.peers.data_link(id).map_or(0, |link| link.transfer_steps());
-                responding.insert(id, Position { matched: matched.map(|entry| entry.index), transfer_steps });
+                let transfer_steps =
+                    self.inner.peers.data_connection(id).map_or(0, |data| data.traffic.resumed_writes());
+                let misses_pings = !self.inner.peers.answers_pings(id);
+                responding
+                    .insert(id, Position { matched: matched.map(|entry| entry.index), transfer_steps, misses_pings });
             }
         }
         progress.observe(&responding, metrics.last_log_index, elapsed);

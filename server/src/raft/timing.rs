@@ -105,8 +105,8 @@ impl Timing {
         self.link_timeout() * 3 / 4
     }
 
-    /// Returns how long a leader's entries may make no progress before it steps down. This outlasts the longest pause
-    /// that a replication stream tolerates, so a new connection has been tried by then.
+    /// Returns how long a leader's entries may make no progress before it steps down. A stream of small entries has
+    /// been tried on a new connection by then.
     pub(super) fn step_down_timeout(self) -> Duration {
         8 * self.election_timeout.max(Duration::from_secs(1))
     }
