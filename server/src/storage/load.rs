@@ -13,6 +13,13 @@ use std::collections::VecDeque;
 use std::iter::Peekable;
 use std::ops::Range;
 use std::path::Path;
+use std::sync::mpsc::{self, SyncSender};
+use std::thread::ScopedJoinHandle;
+
+/// The stored size of a batch of records, and how many may wait. Holding all of them beside the state would take several
+/// times its memory.
+const BATCH_BYTES: usize = 64 * 1024;
+const QUEUED_BATCHES: usize = 8;
 
 /// The Raft log as loaded from disk.
 #[derive(Default)]
@@ -58,7 +65,7 @@ pub(super) fn read_all(
     std::thread::scope(|scope| {
         let others = scope.spawn(|| (read_log(database), SnapshotStore::open(snapshot_dir.to_owned())));
         let state = read_state(database);
-        let (log, snapshots) = others.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+        let (log, snapshots) = join(others);
         Ok((log?, state?, snapshots?))
     })
 }
@@ -149,55 +156,16 @@ pub fn read_entries(database: &Database, range: Range<u64>, max_bytes: usize) ->
 /// Fails if the state is corrupt or was written by a newer version.
 pub fn read_state(database: &Database) -> Result<LoadedState, String> {
     let generation = read_meta_u64(database, keys::GENERATION)?.unwrap_or(0);
-    let mut loaded = LoadedState { generation, ..LoadedState::default() };
-    let (mut digest, mut read_error) = (None, None);
-    let family = database.family(keys::STATE)?;
-    // Scan from the meta record to the end, then wrap around, so that events load after the objects that they share.
-    let meta_key = keys::state(generation, keys::tag::META, &[]);
-    let (first, end) = (keys::state(generation, 0, &[]), (generation + 1).to_be_bytes());
-    let scan = |from: &[u8], to: &[u8]| {
-        let mut options = ReadOptions::default();
-        options.set_iterate_upper_bound(to);
-        database.db.iterator_cf_opt(&family, options, IteratorMode::From(from, Direction::Forward))
-    };
-    let mut items = scan(&meta_key, &end).chain(scan(&first, &meta_key)).peekable();
-    // Stream the records: holding all of them alongside the state would double memory use.
-    let mut read_next = || -> Result<Option<Vec<Kind>>, String> {
-        while let Some(item) = items.next() {
-            let (key, value) = item.map_err(|error| error.to_string())?;
-            match key.get(8).copied().ok_or("a state key is too short")? {
-                keys::tag::APPLIED => {
-                    let id: wire::LogId = decode("last applied", &value)?;
-                    loaded.applied = Some(codec::decode_log_id(&id));
-                }
-                keys::tag::MEMBERSHIP => {
-                    let stored: wire::StoredMembership = decode("membership", &value)?;
-                    loaded.membership = codec::decode_stored_membership(&stored).map_err(|error| error.to_string())?;
-                }
-                keys::tag::DIGEST => digest = Some(String::from_utf8_lossy(&value).into_owned()),
-                keys::tag::EVENT => {
-                    let run = events::decode(&value).map_err(|error| error.to_string())?;
-                    loaded.runs.extend(run.last().map(|last| last.revision));
-                    return Ok(Some(run.into_iter().map(Kind::Event).collect()));
-                }
-                keys::tag::OBJECT => return Ok(Some(vec![Kind::Object(read_object(&key, &value, &mut items)?)])),
-                tag => return Ok(Some(vec![decode_record(tag, &value)?])),
-            }
-        }
-        Ok(None)
-    };
-    let records = std::iter::from_fn(|| {
-        read_next().unwrap_or_else(|reason| {
-            read_error = Some(reason);
-            None
-        })
+    // Building the state takes longest, so another thread reads and decodes the records meanwhile.
+    let (sender, batches) = mpsc::sync_channel(QUEUED_BATCHES);
+    let (read, empty, snapshot) = std::thread::scope(|scope| {
+        let reader = scope.spawn(move || send_records(database, generation, &sender));
+        let mut records = batches.into_iter().flatten().map(|kind| StateRecord { kind: Some(kind) }).peekable();
+        let empty = records.peek().is_none();
+        let snapshot = Snapshot::from_records(records);
+        (join(reader), empty, snapshot)
     });
-    let mut records = records.flatten().map(|kind| StateRecord { kind: Some(kind) }).peekable();
-    let empty = records.peek().is_none();
-    let snapshot = Snapshot::from_records(records);
-    if let Some(reason) = read_error {
-        return Err(reason);
-    }
+    let (mut loaded, digest) = read?;
     if empty && loaded.applied.is_none() {
         return Ok(loaded);
     }
@@ -208,6 +176,63 @@ pub fn read_state(database: &Database) -> Result<LoadedState, String> {
     }
     check_machine_version(&loaded.snapshot)?;
     Ok(loaded)
+}
+
+/// Sends the records of the state in batches. Returns what is stored beside them, and their stored digest.
+fn send_records(
+    database: &Database,
+    generation: u64,
+    batches: &SyncSender<Vec<Kind>>,
+) -> Result<(LoadedState, Option<String>), String> {
+    let mut loaded = LoadedState { generation, ..LoadedState::default() };
+    let mut digest = None;
+    let family = database.family(keys::STATE)?;
+    // Scan from the meta record to the end, then wrap around, so that events load after the objects that they share.
+    let meta_key = keys::state(generation, keys::tag::META, &[]);
+    let (first, end) = (keys::state(generation, 0, &[]), (generation + 1).to_be_bytes());
+    let scan = |from: &[u8], to: &[u8]| {
+        let mut options = ReadOptions::default();
+        options.set_iterate_upper_bound(to);
+        database.db.iterator_cf_opt(&family, options, IteratorMode::From(from, Direction::Forward))
+    };
+    let mut items = scan(&meta_key, &end).chain(scan(&first, &meta_key)).peekable();
+    let mut batch = Vec::new();
+    let mut batch_bytes = 0;
+    while let Some(item) = items.next() {
+        let (key, value) = item.map_err(|error| error.to_string())?;
+        match key.get(8).copied().ok_or("a state key is too short")? {
+            keys::tag::APPLIED => {
+                let id: wire::LogId = decode("last applied", &value)?;
+                loaded.applied = Some(codec::decode_log_id(&id));
+            }
+            keys::tag::MEMBERSHIP => {
+                let stored: wire::StoredMembership = decode("membership", &value)?;
+                loaded.membership = codec::decode_stored_membership(&stored).map_err(|error| error.to_string())?;
+            }
+            keys::tag::DIGEST => digest = Some(String::from_utf8_lossy(&value).into_owned()),
+            keys::tag::EVENT => {
+                let run = events::decode(&value).map_err(|error| error.to_string())?;
+                loaded.runs.extend(run.last().map(|last| last.revision));
+                batch.extend(run.into_iter().map(Kind::Event));
+            }
+            keys::tag::OBJECT => batch.push(Kind::Object(read_object(&key, &value, &mut items)?)),
+            tag => batch.push(decode_record(tag, &value)?),
+        }
+        batch_bytes += value.len();
+        if batch_bytes >= BATCH_BYTES {
+            batch_bytes = 0;
+            // The receiver stops at its first error, which it reports.
+            if batches.send(std::mem::take(&mut batch)).is_err() {
+                break;
+            }
+        }
+    }
+    let _ = batches.send(batch);
+    Ok((loaded, digest))
+}
+
+fn join<T>(thread: ScopedJoinHandle<'_, T>) -> T {
+    thread.join().unwrap_or_else(|panic| std::panic::resume_unwind(panic))
 }
 
 /// A key and its value, as RocksDB's iterators return them.
