@@ -32,6 +32,8 @@ pub mod metrics;
 pub mod outlier;
 mod overload;
 mod packet;
+#[path = "../packet_path.rs"]
+mod packet_path;
 mod path;
 mod pod_network;
 mod policy;
@@ -40,6 +42,7 @@ pub mod reconcile;
 mod reset;
 mod run;
 pub mod server_link;
+mod shared_table;
 pub mod shutdown;
 pub mod sync;
 mod timer;

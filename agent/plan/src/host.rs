@@ -9,13 +9,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-/// The bit of the conntrack mark that users' firewall rules match to accept connections to Services. netavark sets the
-/// same bit on podman's published ports, so it must not let a packet pass by itself.
-pub const SERVICE_FLOW_MARK: u32 = 0x1000;
-/// The bit of the conntrack mark that no other known program sets. A [`TransitGuard`] forwards such connections.
-pub const OWN_FLOW_MARK: u32 = 0x0800_0000;
-/// The bits that Fairlead sets on a connection to a Service or a pod. With both, it passes the host's firewall.
-pub const ADMITTED_FLOW_MARK: u32 = SERVICE_FLOW_MARK | OWN_FLOW_MARK;
+pub use crate::packet_path::marks::{ADMITTED_FLOW_MARK, OWN_FLOW_MARK, SERVICE_FLOW_MARK};
 
 /// The properties of the host's network that rule planning depends on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

@@ -19,6 +19,8 @@ pub mod host;
 pub mod iptables;
 pub mod ipvs;
 pub mod nftables;
+#[path = "../../packet_path.rs"]
+mod packet_path;
 pub mod plane;
 mod protocol;
 pub mod published;

@@ -10,7 +10,8 @@ use crate::kernel::catalog::{HANDOFF_CHAINS, POOLS_TABLE};
 use crate::kernel::keeper::{self, ChainKeeper, Inventory, Schedule, Status, TableFamily, TableKeeper};
 use crate::kernel::linux::{run, sysctl};
 use crate::plan::Family;
-use std::collections::BTreeMap;
+use crate::shared_table::SharedTable;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,10 +31,10 @@ pub struct Channels {
 }
 
 /// Follows the inputs until cancelled. The rules stay in the kernel afterwards.
-pub async fn maintain(channels: Channels, inventory: Inventory, cancel: CancellationToken) {
+pub async fn maintain(channels: Channels, inventory: Inventory, shared_table: SharedTable, cancel: CancellationToken) {
     let Channels { inputs, needs_fallback, installed } = channels;
     let mut errors = ErrorLog::new("filter", "cannot install the nftables rules for LoadBalancer addresses");
-    let mut rules = Rules::new(inventory);
+    let mut rules = Rules::new(inventory, shared_table);
     let sync = move |inputs: Arc<Inputs>| {
         let result = rules.sync(&inputs);
         let wants_arp = inputs.has_local_routes && inputs.addresses.keys().any(IpAddr::is_ipv4);
@@ -55,6 +56,9 @@ pub fn remove_all() -> Result<(), KernelError> {
 
 struct Rules {
     inventory: Inventory,
+    shared_table: SharedTable,
+    /// What the shared table was last given.
+    shared_addresses: Option<BTreeSet<IpAddr>>,
     /// One for each of [`filter_rules::FAMILIES`] that the host is not known to lack.
     tables: Vec<TableKeeper>,
     /// The families that it is known to support.
@@ -64,9 +68,16 @@ struct Rules {
 }
 
 impl Rules {
-    fn new(inventory: Inventory) -> Self {
+    fn new(inventory: Inventory, shared_table: SharedTable) -> Self {
         let tables = filter_rules::FAMILIES.map(|family| TableKeeper::new(&inventory, family, POOLS_TABLE));
-        Self { inventory, tables: tables.into(), supported: Vec::new(), chains: None }
+        Self {
+            inventory,
+            shared_table,
+            shared_addresses: None,
+            tables: tables.into(),
+            supported: Vec::new(),
+            chains: None,
+        }
     }
 
     /// Returns the first error. One failure does not keep the other rules from being written.
@@ -77,6 +88,12 @@ impl Rules {
             is_loose: sysctl::read("netfilter/nf_conntrack_tcp_loose") != Some(0),
             is_liberal: sysctl::is_on("netfilter/nf_conntrack_tcp_be_liberal"),
         };
+        // This comes first, because the `inet` table of version 0.4.0 does the same job until it is replaced.
+        let addresses = inputs.translated_addresses();
+        if self.shared_addresses.as_ref() != Some(&addresses) {
+            self.shared_table.set_pool_addresses(&addresses);
+            self.shared_addresses = Some(addresses);
+        }
         let mut result = Ok(());
         for family in filter_rules::FAMILIES {
             result = result.and(self.sync_table(family, inputs, settings));

@@ -1,32 +1,37 @@
 //! Plans the nftables tables that every node keeps for the cluster's pool addresses. Pure.
 //!
 //! The `inet` table refuses what the data plane has not translated. The host would otherwise forward such a packet back
-//! onto the network that it came from. IPVS mode refuses it by itself, but makes the addresses local on every node. The
-//! `arp` table keeps the kernel from speaking for them. The `ip` and `ip6` tables hold the `handoff_rules`, because the
-//! `inet` family cannot copy packets.
+//! onto the network that it came from. A packet of no connection passes no NAT chain, so the shared table drops it.
+//!
+//! IPVS mode refuses such packets by itself, but makes the addresses local on every node. The `arp` table keeps the
+//! kernel from speaking for them. The `ip` and `ip6` tables hold the `handoff_rules`, because the `inet` family cannot
+//! copy packets.
 
 use crate::announce::assignments::Ports;
 use crate::announce::handoff_rules::{Handoff, HandoffRules};
 use crate::kernel::keeper::{Set, Table, TableChain, TableFamily, TableId};
+use crate::packet_path::stages;
 use crate::plan::Family;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-/// The families of the tables. The `inet` table comes first, because it must let the others' copies pass.
+/// The families of the tables.
 pub const FAMILIES: [TableFamily; 4] = [TableFamily::Inet, TableFamily::Arp, TableFamily::Ip, TableFamily::Ip6];
-
-/// After destination NAT and the data plane's own rejections.
-const AFTER_DATA_PLANE: i32 = -80;
 
 /// Returns a script for `nft --check` that fails if the kernel lacks what this table needs.
 pub fn support_check(id: TableId) -> String {
     let rule = match id.family {
         TableFamily::Ip => "ip ttl set 1 dup to 127.0.0.1",
         TableFamily::Ip6 => "ip6 hoplimit set 1 dup to ::1",
+        TableFamily::Inet => return Table { sets: Vec::new(), chains: vec![empty_nat_chain()] }.script(id),
         // These need only the family itself.
-        TableFamily::Inet | TableFamily::Arp | TableFamily::Bridge => return id.removal_script(),
+        TableFamily::Arp | TableFamily::Bridge => return id.removal_script(),
     };
     format!("table {id} {{\nchain check {{\n{rule} device \"lo\"\n}}\n}}\n")
+}
+
+fn empty_nat_chain() -> TableChain {
+    TableChain::base("check", stages::REFUSE_POOL_PORTS, "output", Vec::new())
 }
 
 /// What the tables are planned from.
@@ -80,6 +85,11 @@ impl Inputs {
         self.addresses.keys().any(|ip| TableFamily::from(Family::from_ip(*ip)) == family)
     }
 
+    /// Returns the addresses for which the host must not forward what it has not translated.
+    pub fn translated_addresses(&self) -> BTreeSet<IpAddr> {
+        self.addresses.keys().copied().filter(|_| self.translates).collect()
+    }
+
     fn addresses_of(&self, family: Family) -> impl Iterator<Item = &IpAddr> {
         self.addresses.keys().filter(move |ip| Family::from_ip(**ip) == family)
     }
@@ -127,25 +137,17 @@ impl Inputs {
             sets: vec![Set::new("addresses4", "type ipv4_addr;", self.addresses_of(Family::V4))],
             chains: vec![
                 TableChain::regular("replace-sender", replace_sender),
-                TableChain::base("input", "filter hook input", 0, input),
-                TableChain::base("output", "filter hook output", 0, output),
+                TableChain::base("input", stages::POOL_ARP, "input", input),
+                TableChain::base("output", stages::POOL_ARP, "output", output),
             ],
         })
     }
 }
 
 fn inet_chains(has_ipv6: bool, is_ipv6_router: bool) -> Vec<TableChain> {
-    // Every packet of the host passes the base chains, so those of established connections leave at the first rule.
-    const ESTABLISHED: &str = "ct state established accept";
-    const REFUSE_IPV4: &str = "ip daddr @addresses4 goto refuse";
-    const REFUSE_IPV6: &str = "ip6 daddr @addresses6 goto refuse";
-    let base = |hook: &str, rules| TableChain::base(hook, &format!("filter hook {hook}"), AFTER_DATA_PLANE, rules);
-
     let refuse = rules(&[
         "fib daddr type local accept",
         "ct state related accept",
-        "icmpv6 type nd-neighbor-solicit accept",
-        "ct state invalid,untracked drop",
         // A packet for a served port that is still untranslated is left to the data plane, which may want to drop it
         // silently.
         "ip daddr . meta l4proto . th dport @served4 accept",
@@ -154,29 +156,38 @@ fn inet_chains(has_ipv6: bool, is_ipv6_router: bool) -> Vec<TableChain> {
         "reject",
     ]);
     let mut chains = vec![TableChain::regular("refuse", refuse)];
-    chains.push(base("prerouting", rules(&[ESTABLISHED, REFUSE_IPV4, REFUSE_IPV6])));
-
+    for hook in ["prerouting", "output"] {
+        let select = rules(&["ip daddr @addresses4 goto refuse", "ip6 daddr @addresses6 goto refuse"]);
+        chains.push(TableChain::base(hook, stages::REFUSE_POOL_PORTS, hook, select));
+    }
     if has_ipv6 {
         // With `br_netfilter`, a unicast solicitation passes prerouting before it reaches the packet socket. It is
         // therefore dropped only once it has been routed, which lowers its hop limit.
-        let routed = "ip6 daddr @addresses6 icmpv6 type nd-neighbor-solicit ip6 hoplimit != 255 drop";
-        chains.push(base("forward", rules(&[routed])));
+        let routed = "icmpv6 type nd-neighbor-solicit ip6 daddr @addresses6 ip6 hoplimit != 255 drop";
+        chains.push(TableChain::base("solicitations", stages::POOL_NDP, "forward", rules(&[routed])));
     }
-
-    let mut output = rules(&[
-        ESTABLISHED,
-        // The copies for a former holder pass this hook, untracked.
-        "ct state untracked ip daddr @addresses4 accept",
-        "ct state untracked ip6 daddr @addresses6 accept",
-        REFUSE_IPV4,
-        REFUSE_IPV6,
-    ]);
     if has_ipv6 && !is_ipv6_router {
         // The kernel suppresses IPv4 redirects for translated connections, but not IPv6 redirects.
-        output.push("icmpv6 type nd-redirect drop".to_owned());
+        let redirect = "icmpv6 type nd-redirect drop";
+        chains.push(TableChain::base("redirects", stages::POOL_NDP, "output", rules(&[redirect])));
     }
-    chains.push(base("output", output));
     chains
+}
+
+/// Returns tables with every base chain.
+#[cfg(test)]
+pub(crate) fn all_tables() -> Vec<(TableFamily, Table)> {
+    use crate::announce::handoff_rules::Action;
+    let addresses: [IpAddr; 2] = ["192.0.2.200", "2001:db8::200"].map(|text| text.parse().unwrap());
+    let handoff = Handoff { interface: "eth0".to_owned(), action: Action::Reset, is_former_holder: true };
+    let inputs = Inputs {
+        addresses: addresses.map(|address| (address, Ports::default())).into(),
+        translates: true,
+        has_local_routes: true,
+        handoffs: [(addresses[0], vec![handoff])].into(),
+        ..Inputs::default()
+    };
+    FAMILIES.into_iter().filter_map(|family| Some((family, inputs.table(family, Settings::default())?))).collect()
 }
 
 fn rules(lines: &[&str]) -> Vec<String> {

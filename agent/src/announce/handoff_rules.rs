@@ -13,16 +13,11 @@
 use crate::failover_timers::hosts::DEAD_AFTER;
 use crate::kernel::catalog::HANDOFF_CHAIN;
 use crate::kernel::keeper::{Chain, Jump, Position, Set, Table, TableChain, needs_no_escaping};
+use crate::packet_path::headers::RETURNED_HOP_LIMIT;
+use crate::packet_path::stages;
 use crate::plan::Family;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-
-/// After conntrack, and before any data plane.
-const BEFORE_DATA_PLANE: i32 = -160;
-const AFTER_FIREWALLS: i32 = 30_000;
-/// The TTL of a segment that is returned to the latest holder, by which it is recognized if it comes back. It is enough
-/// for all holders and the way to an endpoint, and less than that of a client's packet.
-const RETURNED_TTL: u8 = 16;
 
 /// What happens to the segments of unknown connections that arrive for an address on one interface.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -82,8 +77,10 @@ impl HandoffRules {
                     handoff.push(format!("{matches} drop"));
                 }
                 Action::ReturnTo(node) => {
-                    handoff
-                        .push(format!("{matches} {ttl} > {RETURNED_TTL} {ttl} set {RETURNED_TTL} {}", send_to(node)));
+                    handoff.push(format!(
+                        "{matches} {ttl} > {RETURNED_HOP_LIMIT} {ttl} set {RETURNED_HOP_LIMIT} {}",
+                        send_to(node)
+                    ));
                     handoff.push(reset);
                 }
                 Action::Reset => handoff.push(reset),
@@ -103,7 +100,7 @@ impl HandoffRules {
             prerouting.push(format!("ct state established {ip} daddr @former goto arriving"));
         }
         table.chains.push(TableChain::regular("handoff", handoff));
-        table.chains.push(TableChain::base("prerouting", "filter hook prerouting", BEFORE_DATA_PLANE, prerouting));
+        table.chains.push(TableChain::base("prerouting", stages::HANDOFF, "prerouting", prerouting));
         table
     }
 
@@ -147,7 +144,7 @@ impl HandoffRules {
         let mut chains = vec![TableChain::regular("arriving", arriving), TableChain::regular("leaving", leaving)];
         for hook in ["input", "postrouting"] {
             let rules = vec![format!("ct direction original ct original {ip} daddr @former goto leaving")];
-            chains.push(TableChain::base(hook, &format!("filter hook {hook}"), AFTER_FIREWALLS, rules));
+            chains.push(TableChain::base(hook, stages::HANDOFF_PROGRESS, hook, rules));
         }
         Some(Table { sets, chains })
     }
@@ -167,9 +164,9 @@ impl HandoffRules {
             for packets in ["-p tcp --tcp-flags SYN NONE", too_big] {
                 let mut matches = format!("-d {address} -i {interface} {packets}");
                 if matches!(action, Action::ReturnTo(_)) {
-                    let is_new = format!("-m {ttl} --{ttl}-gt {RETURNED_TTL}");
-                    passing.push(format!("{matches} {is_new} -j {set_ttl} --{ttl}-set {RETURNED_TTL}"));
-                    matches += &format!(" -m {ttl} --{ttl}-eq {RETURNED_TTL}");
+                    let is_new = format!("-m {ttl} --{ttl}-gt {RETURNED_HOP_LIMIT}");
+                    passing.push(format!("{matches} {is_new} -j {set_ttl} --{ttl}-set {RETURNED_HOP_LIMIT}"));
+                    matches += &format!(" -m {ttl} --{ttl}-eq {RETURNED_HOP_LIMIT}");
                 }
                 // TEE sends a copy and lets the original go on.
                 passing.push(format!("{matches} -m {ttl} --{ttl}-gt 1 -j TEE --gateway {node} --oif {interface}"));

@@ -45,6 +45,7 @@ use crate::kernel::linux::{EventLoop, in_namespace};
 use crate::outlier::ClientFailures;
 use crate::reconcile::status::Progress;
 use crate::server_link::ServerLink;
+use crate::shared_table::SharedTable;
 use crate::view::shared::SharedView;
 use announcer::{Announcer, Outputs, Updates};
 use fairlead_proto::tasks::Tasks;
@@ -58,6 +59,9 @@ use std::sync::Arc;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use watched::{AddressChannels, AddressTest};
+
+#[cfg(test)]
+pub(crate) use filter_rules::all_tables;
 
 /// What the announcer needs from the rest of the agent.
 pub struct Context {
@@ -98,6 +102,7 @@ pub(crate) struct Options {
     pub(crate) packets_per_second: u32,
     /// Where the tables and chains are entered.
     pub(crate) inventory: Inventory,
+    pub(crate) shared_table: SharedTable,
 }
 
 /// Starts the announcer. Returns a receiver of what this node supports, with everything but `host_checks` filled in.
@@ -111,6 +116,7 @@ pub fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) ->
         hook: watch::Sender::default().subscribe(),
         packets_per_second: DEFAULT_PACKETS_PER_SECOND,
         inventory: Inventory::default(),
+        shared_table: SharedTable::standalone(context.mode),
     };
     start_with(context, options, tasks, cancel).0
 }
@@ -170,7 +176,8 @@ async fn run(
         tests,
     };
     // Only the announcer reacts to `cancel`, because it has a last change to make. Its end stops the other two.
-    let maintain_filter = filter::maintain(filter, options.inventory.clone(), CancellationToken::new());
+    let maintain_filter =
+        filter::maintain(filter, options.inventory.clone(), options.shared_table.clone(), CancellationToken::new());
     let announcer = Announcer::new(context, interfaces.borrow().clone(), options.packets_per_second, outputs);
     tokio::select! {
         () = announcer.run(options, updates, cancel) => {}

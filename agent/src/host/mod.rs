@@ -37,6 +37,10 @@ pub use dns_address::{Backend as DnsBackend, DnsAddress};
 pub use local_networks::local_networks;
 pub(crate) use local_networks::{guest_networks, is_engine_bridge_name};
 pub(crate) use strict_arp::StrictArp;
+#[cfg(test)]
+pub(crate) use {
+    bridges::full_table as bridges_table, dns_address::table as dns_table, source_routes::full_table as uplinks_table,
+};
 
 use crate::error::{AgentError, run_blocking};
 use crate::kernel::keeper::{self, Inventory};

@@ -15,6 +15,8 @@ use crate::kernel::catalog::UPLINKS_TABLE;
 use crate::kernel::keeper::{self, Schedule, Status, Table, TableChain, TableFamily, TableKeeper, match_service_flow};
 use crate::kernel::linux::{routing_rules, sysctl};
 use crate::kernel::network::{Network, RoutingRule, RuleAction, RuleSelector};
+use crate::packet_path::marks::UPLINK_MARK_BYTE;
+use crate::packet_path::stages;
 use crate::plan::Family;
 use crate::plan::iptables::rule::MASQUERADE_MARK;
 use crate::plan::nftables::set::family_name;
@@ -28,8 +30,6 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 const CONDITION: &str = "SourceRoutingFollowed";
-/// The highest byte of the marks. The lowest is the number of the uplink.
-const MARK_BYTE: u8 = 0x7d;
 /// The first packet of a connection in iptables mode also has the masquerade bit.
 const MASK: u32 = !MASQUERADE_MARK;
 const MAX_UPLINKS: usize = 32;
@@ -100,7 +100,7 @@ fn plan(rules: &[RoutingRule], network: &Network, addresses: &[IpAddr]) -> (Vec<
 }
 
 fn mark(number: usize) -> u32 {
-    u32::from_be_bytes([MARK_BYTE, 0, 0, u8::try_from(number).unwrap_or(0)])
+    u32::from_be_bytes([UPLINK_MARK_BYTE, 0, 0, u8::try_from(number).unwrap_or(0)])
 }
 
 /// Returns the table that sets and clears the marks, or `None` if there is no uplink. Pure.
@@ -119,19 +119,24 @@ fn table(uplinks: &[Uplink]) -> Option<Table> {
     }
     let flow = match_service_flow();
 
-    // The mark is set in the last chain before routing, and cleared in the first one after it.
     let set = format!("{flow} ct status dnat meta mark & {MASK:#x} == 0 goto set-mark");
     let mut chains = vec![
         TableChain::regular("set-mark", marking),
-        TableChain::base("prerouting", "filter hook prerouting", i32::MAX, vec![set.clone()]),
-        TableChain::base("output", "route hook output", i32::MAX, vec![set]),
+        TableChain::base("prerouting", stages::MARK_UPLINK, "prerouting", vec![set.clone()]),
+        TableChain::base("output", stages::MARK_OWN_UPLINK, "output", vec![set]),
     ];
     let is_marked = format!("meta mark & 0xff000000 == {:#x} {flow}", mark(0));
     let clear = format!("{is_marked} meta mark set meta mark & {MASQUERADE_MARK:#x}");
     for hook in ["input", "forward", "postrouting"] {
-        chains.push(TableChain::base(hook, &format!("filter hook {hook}"), i32::MIN, vec![clear.clone()]));
+        chains.push(TableChain::base(hook, stages::UNMARK_UPLINK, hook, vec![clear.clone()]));
     }
     Some(Table { sets: Vec::new(), chains })
+}
+
+/// Returns the table of a host with one uplink.
+#[cfg(test)]
+pub(crate) fn full_table() -> Table {
+    table(&[Uplink { prefix: "192.0.2.0/24".parse().unwrap(), table: 100, interface: None }]).unwrap()
 }
 
 /// Installs the routing rules for the source rules that cover any of `addresses`, and returns their uplinks. Without
@@ -141,7 +146,7 @@ fn table(uplinks: &[Uplink]) -> Option<Table> {
 pub fn apply(network: &Network, addresses: &[IpAddr], changed: &mut BTreeSet<String>) -> io::Result<Vec<Uplink>> {
     let rules = routing_rules::list()?;
     let (uplinks, wanted) = plan(&rules, network, addresses);
-    routing_rules::sync(&rules, MARK_BYTE, &wanted)?;
+    routing_rules::sync(&rules, UPLINK_MARK_BYTE, &wanted)?;
     let read = |name: &str, setting: &str| sysctl::read(&format!("ipv4/conf/{name}/{setting}"));
     let write = |name: &str, value| sysctl::write(&format!("ipv4/conf/{name}/src_valid_mark"), value);
     let has_ipv4_uplink = uplinks.iter().any(|uplink| uplink.prefix.addr().is_ipv4());

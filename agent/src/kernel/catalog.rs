@@ -8,7 +8,7 @@ use crate::plan::host::{ACCEPT_CHAIN, DNS_CHAIN, DNS_TABLE, OUTLIER_TABLE};
 
 /// Refuses the unused ports of LoadBalancer addresses, and passes connections on to their former owners.
 pub(crate) const POOLS_TABLE: &str = "fairlead-pools";
-/// Answers the path probes that are not meant to reach an endpoint.
+/// Answered path probes in version 0.4.0. It is only removed.
 pub(crate) const PROBES_TABLE: &str = "fairlead-probes";
 /// Makes Services work behind a bridge with `br_netfilter`.
 pub(crate) const BRIDGES_TABLE: &str = "fairlead-bridges";
@@ -20,7 +20,7 @@ pub(crate) const PODS_TABLE: &str = "fairlead-pods";
 pub(crate) const POLICY_TABLE: &str = "fairlead-policy";
 
 /// The one table that a second process, the DNS standby, writes too.
-pub(crate) const SHARED_TABLE: &str = DNS_TABLE;
+pub(crate) const STANDBY_TABLE: &str = DNS_TABLE;
 
 /// The names of the nftables tables. Each may exist in several families.
 pub(crate) const TABLES: [&str; 8] =
@@ -73,7 +73,7 @@ pub(crate) const HANDOFF_CHAINS: ChainGroup =
     ChainGroup { table: "mangle", names: &[HANDOFF_CHAIN], built_in: &["PREROUTING"], families: &Family::ALL };
 
 pub(crate) const PROBES_CHAIN: &str = "FAIRLEAD-PROBES";
-/// What [`PROBES_TABLE`] does, on a host without nftables.
+/// Answers the path probes that are not meant to reach an endpoint, where nftables cannot.
 pub(crate) const PROBES_CHAINS: ChainGroup = ChainGroup {
     table: "filter",
     names: &[PROBES_CHAIN],

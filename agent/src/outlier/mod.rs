@@ -35,19 +35,17 @@ mod simulation;
 mod state;
 mod survey;
 mod task;
-
-pub(crate) use handshakes::sample_table;
 mod traffic;
 
 pub(crate) use client_failures::ClientFailures;
 pub use ejections::Ejections;
 
 use crate::kernel::KernelError;
-use crate::kernel::keeper::{self, Inventory};
+use crate::kernel::keeper;
 use crate::kernel::linux::{EventLoop, in_namespace};
 use crate::plan::host::OUTLIER_TABLE;
 use crate::server_link::ServerLink;
-use crate::traffic::CounterTables;
+use crate::shared_table::SharedTable;
 use crate::view::shared::SharedView;
 use fairlead_proto::tasks::Tasks;
 use std::path::{Path, PathBuf};
@@ -71,20 +69,15 @@ pub struct Context {
 /// Starts outlier detection. It has its own thread, because its sockets belong in the rules' network namespace and its
 /// probes are timed.
 pub fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) {
-    start_with(context, Inventory::default(), CounterTables::default(), tasks, cancel);
+    let shared_table = SharedTable::standalone(context.mode);
+    start_with(context, shared_table, tasks, cancel);
 }
 
-/// Like [`start`]. It enters its tables in `inventory`, and adds the rules of `counters` to them.
-pub(crate) fn start_with(
-    context: Context,
-    inventory: Inventory,
-    counters: CounterTables,
-    tasks: &mut Tasks,
-    cancel: &CancellationToken,
-) {
+/// Like [`start`]. It also keeps `shared_table` installed for the other features.
+pub(crate) fn start_with(context: Context, shared_table: SharedTable, tasks: &mut Tasks, cancel: &CancellationToken) {
     let cancel = cancel.clone();
     let event_loop = EventLoop::new("outlier", context.namespace.as_deref());
-    tasks.spawn("outlier", event_loop.run(async move || task::run(context, inventory, counters, cancel).await));
+    tasks.spawn("outlier", event_loop.run(async move || task::run(context, shared_table, cancel).await));
 }
 
 /// Removes what outlier detection installed in the kernel. Blocks.

@@ -4,15 +4,12 @@
 //! shows an answer.
 
 use crate::failover_timers::ejection::UNANSWERED_TIMEOUT;
-use crate::outlier::traffic::{Clients, LAPSE, Traffic};
+use crate::outlier::traffic::{Clients, Traffic};
+use crate::shared_table::handshakes::RETRIED_TIMEOUT;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// How long the kernel remembers an endpoint's latest unanswered SYN.
-pub(super) const RETRIED_TIMEOUT: Duration = LAPSE;
-/// How long the kernel remembers an endpoint's latest SYN-ACK.
-pub(super) const USED_TIMEOUT: Duration = Duration::from_secs(2);
 /// Two readings of one element give times that differ by less than this. The kernel's clock may tick every 10 ms.
 const CLOCK_TOLERANCE: Duration = Duration::from_millis(25);
 

@@ -1,12 +1,12 @@
 //! The passive signal: keeps the kernel's handshake tables installed, and reads which endpoints do not answer.
 
-use crate::kernel::keeper::Inventory;
-use crate::outlier::handshakes::{HandshakeTable, RETRIED, TimedSet, UNANSWERED, UNFORWARDED, USED};
+use crate::outlier::handshakes::HandshakeTable;
 use crate::outlier::readings::{Reading, Readings, Times};
 use crate::outlier::traffic::Traffic;
 use crate::plan::Family;
+use crate::shared_table::handshakes::{RETRIED, TimedSet, UNANSWERED, UNFORWARDED, USED};
+use crate::shared_table::{self, SharedTable};
 use crate::timer::next_beat;
-use crate::traffic::CounterTables;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -24,9 +24,9 @@ const MAX_RETRY_DELAY: Duration = Duration::from_secs(60);
 
 /// The handshake tables of the calling thread's network namespace.
 pub(super) struct Signal {
-    is_ipvs: bool,
-    inventory: Inventory,
-    counters: CounterTables,
+    shared_table: SharedTable,
+    /// Whether the tables of an earlier release may still exist.
+    may_have_superseded_tables: bool,
     families: BTreeMap<Family, FamilySignal>,
     next_read_at: Instant,
     next_answers_at: Instant,
@@ -44,11 +44,10 @@ struct FamilySignal {
 }
 
 impl Signal {
-    pub(super) fn new(is_ipvs: bool, inventory: Inventory, counters: CounterTables) -> Self {
+    pub(super) fn new(shared_table: SharedTable) -> Self {
         Self {
-            is_ipvs,
-            inventory,
-            counters,
+            shared_table,
+            may_have_superseded_tables: true,
             families: BTreeMap::new(),
             next_answers_at: Instant::now(),
             next_unforwarded_at: Instant::now(),
@@ -65,12 +64,12 @@ impl Signal {
         if now < self.next_read_at {
             return None;
         }
-        let needed = [watched, &self.counters.families()].concat();
+        let needed = [watched, &self.shared_table.needed_families()].concat();
         // A table outlasts its family's last Service, but is not installed again if it is lost then.
         self.families.retain(|family, signal| needed.contains(family) || signal.table.is_installed());
         for family in needed {
             self.families.entry(family).or_insert_with(|| FamilySignal {
-                table: HandshakeTable::new(&self.inventory, self.counters.clone(), family, self.is_ipvs),
+                table: HandshakeTable::new(self.shared_table.clone(), family),
                 is_watched: false,
                 readings: Readings::default(),
                 next_check_at: now,
@@ -80,6 +79,12 @@ impl Signal {
         for (family, signal) in &mut self.families {
             signal.is_watched = watched.contains(family);
             signal.maintain(*family, now);
+        }
+        let are_installed =
+            !self.families.is_empty() && self.families.values().all(|signal| signal.table.is_installed());
+        if are_installed && std::mem::take(&mut self.may_have_superseded_tables) {
+            // They only cost a little time, and the next start tries again.
+            let _ = shared_table::remove_superseded_tables();
         }
 
         let reads_answers = wants_answers && now >= self.next_answers_at;

@@ -6,7 +6,6 @@
 use crate::failover_timers::ejection::{
     CALM_STEP_INTERVAL, MIN_SUSPICION_DELAY, OVERLOADED_STEP_INTERVAL, STEP_INTERVAL,
 };
-use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::{ConntrackSocket, in_namespace};
 use crate::kernel::time_budget::TimeBudget;
 use crate::outlier::active::Check;
@@ -20,8 +19,8 @@ use crate::outlier::traffic::Traffic;
 use crate::outlier::{Context, probe};
 use crate::overload;
 use crate::plan::Family;
+use crate::shared_table::SharedTable;
 use crate::timer::{Timer, next_beat};
-use crate::traffic::CounterTables;
 use fairlead_proto::v1::agent_message::Kind;
 use std::collections::BTreeMap;
 use std::io;
@@ -89,10 +88,10 @@ struct Detection {
 }
 
 /// Runs until cancelled. The calling thread must be in the rules' network namespace, and may be blocked.
-pub(super) async fn run(context: Context, inventory: Inventory, counters: CounterTables, cancel: CancellationToken) {
+pub(super) async fn run(context: Context, shared_table: SharedTable, cancel: CancellationToken) {
     register_counters();
     let ejections = context.ejections.clone();
-    let mut detection = Detection::new(context, inventory, counters);
+    let mut detection = Detection::new(context, shared_table);
     let mut timer = Timer::new();
     loop {
         detection.step();
@@ -123,12 +122,11 @@ fn register_counters() {
 }
 
 impl Detection {
-    fn new(context: Context, inventory: Inventory, counters: CounterTables) -> Self {
+    fn new(context: Context, shared_table: SharedTable) -> Self {
         let now = Instant::now();
-        let is_ipvs = context.mode == "ipvs";
         Self {
             context,
-            signal: Signal::new(is_ipvs, inventory, counters),
+            signal: Signal::new(shared_table),
             attempts: JoinSet::new(),
             in_flight: BTreeMap::new(),
             responses: Vec::new(),

@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
-/// A silence is forgotten after this long without a SYN. It spans the first gaps between a client's retransmissions.
-pub(super) const LAPSE: Duration = Duration::from_secs(5);
+/// A silence is forgotten after this long without a SYN.
+pub(super) const LAPSE: Duration = crate::shared_table::handshakes::RETRIED_TIMEOUT;
 /// A silence persists once a SYN that is this much later than its first goes unanswered. A pause of 3 s is shorter.
 const PERSISTENCE: Duration = Duration::from_millis(3_500);
 /// While clients keep trying, the agent finds out at this interval whether the endpoint refuses connections.

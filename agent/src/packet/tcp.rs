@@ -14,9 +14,6 @@ pub const HEADER_BYTES: usize = 20;
 pub const ACKNOWLEDGED_OFFSET: usize = 8;
 pub const FLAGS_OFFSET: usize = 13;
 
-/// The window that marks the SYN of a path probe, so that rules can tell it from a client's.
-pub(crate) const PROBE_WINDOW: u16 = 0xfa11;
-
 const CHECKSUM_OFFSET: usize = 16;
 /// The header states its size in 32-bit words. It has this many without options.
 const HEADER_WORDS: u8 = 5;

@@ -1,11 +1,7 @@
 //! The kinds of probes, and how a SYN shows its kind to the rules. Pure.
-//!
-//! Nodes of different releases probe each other, so these values must not change.
 
-use crate::packet::tcp::{PROBE_WINDOW, USUAL_WINDOW};
-
-/// The bits of a sequence number that hold the kind.
-pub(super) const KIND_MASK: u32 = 0x000f_0000;
+use crate::packet::tcp::USUAL_WINDOW;
+use crate::packet_path::headers::{DRY_PROBE_BITS, PROBE_KIND_MASK, PROBE_WINDOW, REAL_PROBE_BITS};
 
 /// How far a probe goes, and what it counts as on its way.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -21,15 +17,16 @@ pub(super) enum ProbeKind {
 impl ProbeKind {
     /// Returns the kind of the SYN that has this sequence number.
     pub fn of(sequence: u32) -> Self {
-        let marked = [Self::Dry, Self::Real].into_iter().find(|kind| sequence & KIND_MASK == kind.sequence_bits());
+        let marked =
+            [Self::Dry, Self::Real].into_iter().find(|kind| sequence & PROBE_KIND_MASK == kind.sequence_bits());
         marked.unwrap_or(Self::LikeClient)
     }
 
-    /// Returns the value of [`KIND_MASK`] in its sequence numbers.
+    /// Returns the value of [`PROBE_KIND_MASK`] in its sequence numbers.
     pub fn sequence_bits(self) -> u32 {
         match self {
-            Self::Dry => 0x000d_0000,
-            Self::Real => 0x0001_0000,
+            Self::Dry => DRY_PROBE_BITS,
+            Self::Real => REAL_PROBE_BITS,
             Self::LikeClient => 0,
         }
     }

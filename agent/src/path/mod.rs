@@ -9,7 +9,7 @@
 //! | Choose the next | `lanes` and `rotation` for this node and its peers; `takeover` and `successor` for standby |
 //! | Send probes | `handshake`, through a `channel`; `segment` encodes them |
 //! | Reach a LoadBalancer address | `neighbor` finds its host, and `wire` carries the frames |
-//! | Answer dry probes | `answer_rules` and `answer_keeper`; `answering` knows how other nodes do |
+//! | Answer dry probes | The shared table, or else `answer_keeper`; `answering` knows how other nodes do |
 //! | Confirm a failure | `dry`; for real probes, `prober` adds controls that go to the endpoints, and `verdict` compares |
 //! | Test for real when clients fail | `escalation` |
 //! | Follow it | `failing`, from which `publisher` makes reports and the node's `condition` |
@@ -24,7 +24,6 @@
 //! - A probe that could not be sent, or not on time, is no evidence.
 
 mod answer_keeper;
-mod answer_rules;
 mod answering;
 mod catalog;
 mod channel;
@@ -59,9 +58,10 @@ use crate::host::conditions::Reporter;
 use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::EventLoop;
 use crate::outlier::ClientFailures;
-use crate::plan::{Family, NodeFacts};
+use crate::plan::NodeFacts;
 use crate::reconcile::status::Progress;
 use crate::server_link::ServerLink;
+use crate::shared_table::SharedTable;
 use crate::view::shared::SharedView;
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::v1::{PathAnswer, PathQuery, PathReport};
@@ -93,6 +93,7 @@ pub(crate) struct Context {
     pub(crate) client_failures: watch::Receiver<ClientFailures>,
     /// Where the rules that answer dry probes are entered.
     pub(crate) inventory: Inventory,
+    pub(crate) shared_table: SharedTable,
     /// If `false`, this node sends no probes. It still answers other nodes' probes, and takes their reports.
     pub(crate) is_enabled: bool,
 }
@@ -129,8 +130,8 @@ pub(crate) fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationTo
     let event_loop = EventLoop::new("path", context.namespace.as_deref());
     let cancel = cancel.clone();
     let task = async move || {
-        let families = context.facts.node_ips.iter().map(|ip| Family::from_ip(*ip)).collect();
-        let answer = answer_keeper::maintain(families, context.addresses.interfaces.clone(), context.inventory.clone());
+        let interfaces = context.addresses.interfaces.clone();
+        let answer = answer_keeper::maintain(context.shared_table.clone(), interfaces, context.inventory.clone());
         cancel.run_until_cancelled(futures::future::join(answer, monitor::run(context, requests))).await;
     };
     tasks.spawn("path", event_loop.run(task));

@@ -5,8 +5,8 @@ use crate::packet::Mac;
 use crate::packet::bpf::{self, Filter, Verdict};
 use crate::packet::ethernet::{self, ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame};
 use crate::packet::ip::{self, TCP};
-use crate::packet::tcp::{self, ACK, PROBE_WINDOW, RST, SYN};
-use fairlead_proto::half_open::PROBE_HOP_LIMIT;
+use crate::packet::tcp::{self, ACK, RST, SYN};
+use crate::packet_path::headers::{PROBE_HOP_LIMIT, PROBE_WINDOW};
 use std::net::{IpAddr, SocketAddr};
 
 /// Some firewalls drop a SYN that names no maximum segment size. This one fits the least MTU of IPv6.

@@ -181,9 +181,11 @@ impl Installer {
         let bridge_table = redirected.map(|bridge| rules::bridge_table(plan, bridge));
         self.bridge_table.sync(bridge_table.as_ref()).map_err(Failure::Rules)?;
 
+        // Every packet that leaves the host passes the catcher, and only a bridge with containers is probed.
+        let has_containers = bridge.as_ref().is_some_and(|bridge| !bridge.ports.is_empty());
         for (family, keeper) in &mut self.probe_tables {
             let has_range = plan.cidrs.iter().any(|cidr| Family::from_ip(cidr.addr()) == *family);
-            let is_needed = has_range && self.options.probes.from_bridge;
+            let is_needed = has_range && has_containers && self.options.probes.from_bridge;
             keeper.sync(is_needed.then(|| probe::catcher::table(*family)).as_ref()).map_err(Failure::Rules)?;
         }
         self.bridge = bridge;

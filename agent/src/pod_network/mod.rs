@@ -30,7 +30,8 @@ pub(crate) use engine_network::EngineNetwork;
 pub use engine_network::forget_engine_network;
 pub use engine_settings::EngineSettings;
 pub(crate) use installer::remove_routes;
-pub(crate) use probe::catcher::SEQUENCE as CAUGHT_PROBE_SEQUENCE;
+#[cfg(test)]
+pub(crate) use rules::all_tables;
 pub(crate) use rules::sample_tables;
 pub(crate) use task::{Inputs, PodNetwork};
 

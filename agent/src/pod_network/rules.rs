@@ -7,6 +7,7 @@ use super::report::DEFAULT_ROUTE_PREFIX;
 use super::second_networks::SecondAddresses;
 use crate::kernel::keeper::{Set, Table, TableChain, TableFamily};
 use crate::packet::format_mac;
+use crate::packet_path::stages;
 use crate::plan::Family;
 use crate::plan::host::{ADMITTED_FLOW_MARK, OWN_FLOW_MARK};
 use crate::plan::iptables::rule::MASQUERADE_MARK;
@@ -16,16 +17,6 @@ use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
-/// After conntrack, and before destination NAT and the host's firewall.
-const EARLY: i32 = -140;
-/// Before conntrack.
-const RAW: i32 = -300;
-/// After destination NAT, which chooses the route again.
-const AFTER_DESTINATION_NAT: i32 = -90;
-/// Before the engines' masquerading.
-const BEFORE_SOURCE_NAT: i32 = 90;
-/// Before `br_netfilter`.
-const BEFORE_BRIDGE_NETFILTER: i32 = -250;
 /// The keywords of the two families. They also start the names of each family's sets.
 const FAMILIES: [&str; 2] = ["ip", "ip6"];
 /// Services and published ports have rules of their own.
@@ -93,7 +84,6 @@ fn sets(plan: &Plan, host: &Host) -> Vec<Set> {
         Via::WireGuard => None,
     };
     let is_in_range = |net: &&IpNet| plan.cluster_cidrs.iter().any(|range| range.contains(*net));
-    let untracked_port = host.allows_untracked_tunnel.then_some(plan.tunnel.port());
 
     let mut sets = Vec::new();
     sets.extend(network_sets("pods", plan.peers.values().flat_map(|peer| &peer.cidrs).chain(&plan.cidrs).copied()));
@@ -105,53 +95,72 @@ fn sets(plan: &Plan, host: &Host) -> Vec<Set> {
     sets.push(Set::new("other-bridges", "type iface_index;", guests().map(|bridge| bridge.index)));
     let outward = guests().filter(|bridge| bridge.leads_outward);
     sets.push(Set::new("outward-bridges", "type iface_index;", outward.map(|bridge| bridge.index)));
-    sets.push(Set::new("untracked-ports", "type inet_service;", untracked_port));
     sets
 }
 
-/// Returns the `inet` table. A change of a peer changes only elements of its sets.
+/// Returns the `inet` table. A change of a peer changes only elements of its sets, unless it is the first or the last
+/// that needs VXLAN.
 pub(super) fn table(plan: &Plan, host: &Host) -> Table {
     let mut chains = vec![
         TableChain::regular("refuse", refuse()),
         TableChain::regular("by-gateway", by_gateway(plan, host)),
         TableChain::regular("second-networks", second_networks(plan, host)),
-        TableChain::base("prerouting", "filter hook prerouting", EARLY, prerouting(plan)),
-        TableChain::base("input", "filter hook input", EARLY, input(plan)),
-        TableChain::base("forward", "filter hook forward", EARLY, forward(plan, host)),
-        TableChain::base("output", "filter hook output", AFTER_DESTINATION_NAT, check_gateway(plan)),
-        TableChain::base("source-nat", "nat hook postrouting", BEFORE_SOURCE_NAT, source_nat(plan, host)),
+        TableChain::base("prerouting", stages::POD_GUARD, "prerouting", prerouting(plan)),
+        TableChain::base("input", stages::POD_GUARD, "input", input(plan)),
+        TableChain::base("forward", stages::POD_GUARD, "forward", forward(plan, host)),
+        TableChain::base("output", stages::POD_GATEWAY, "output", check_gateway(plan)),
+        TableChain::base("source-nat", stages::POD_SOURCE_NAT, "postrouting", source_nat(plan, host)),
     ];
-    if plan.tunnel != Tunnel::WireGuard {
+    let uses_vxlan = plan.routes.values().any(|via| matches!(via, Via::Vxlan(_)));
+    if uses_vxlan && host.allows_untracked_tunnel {
         // VXLAN gives each inner connection a source port of its own, so each would take two more entries.
-        let untrack = |side| FAMILIES.map(|ip| format!("udp dport @untracked-ports {ip} {side} @{ip}-nodes notrack"));
-        chains.push(TableChain::base("raw-prerouting", "filter hook prerouting", RAW, untrack("saddr").into()));
-        chains.push(TableChain::base("raw-output", "filter hook output", RAW, untrack("daddr").into()));
+        let port = plan.tunnel.port();
+        for (hook, side) in [("prerouting", "saddr"), ("output", "daddr")] {
+            let untrack = FAMILIES.map(|ip| format!("udp dport {port} {ip} {side} @{ip}-nodes notrack"));
+            chains.push(TableChain::base(&format!("raw-{hook}"), stages::UNTRACK_TUNNEL, hook, untrack.into()));
+        }
     }
     if plan.tunnel == Tunnel::WireGuard {
-        chains.push(TableChain::base("no-clear-text", "filter hook postrouting", EARLY, no_clear_text(plan)));
+        chains.push(TableChain::base("no-clear-text", stages::POD_GUARD, "postrouting", no_clear_text(plan)));
     }
     Table { sets: sets(plan, host), chains }
 }
 
-/// Returns typical tables, with which a host can be tested.
-pub(crate) fn sample_tables() -> Vec<(TableFamily, Table)> {
+fn sample_plan() -> Plan {
     let address = IpAddr::from(Ipv4Addr::new(192, 0, 2, 0));
-    let ranges = vec![IpNet::new_assert(address, 24)];
-    let plan = Plan {
-        cluster_cidrs: ranges.clone(),
-        cidrs: ranges,
+    let range = IpNet::new_assert(address, 24);
+    Plan {
+        cluster_cidrs: vec![range],
+        cidrs: vec![range],
         tunnel: Tunnel::Vxlan { local: address, mac: [0; 6] },
         path_mtu: 0,
         link_mtu: 0,
         peers: BTreeMap::new(),
-        routes: BTreeMap::new(),
+        routes: BTreeMap::from([(range, Via::Vxlan(address))]),
         neighbours: BTreeMap::new(),
         remotes: BTreeMap::new(),
         wireguard_peers: BTreeMap::new(),
         node_addresses: BTreeSet::from([address]),
         has_nat: false,
-    };
-    vec![(TableFamily::Inet, table(&plan, &Host::default())), (TableFamily::Ip, probe::catcher::table(Family::V4))]
+    }
+}
+
+/// Returns typical tables, with which a host can be tested.
+pub(crate) fn sample_tables() -> Vec<(TableFamily, Table)> {
+    let host = Host { allows_untracked_tunnel: true, ..Host::default() };
+    vec![(TableFamily::Inet, table(&sample_plan(), &host)), (TableFamily::Ip, probe::catcher::table(Family::V4))]
+}
+
+/// Returns tables that together have every base chain.
+#[cfg(test)]
+pub(crate) fn all_tables() -> Vec<(TableFamily, Table)> {
+    let encrypted = Plan { tunnel: Tunnel::WireGuard, routes: BTreeMap::new(), ..sample_plan() };
+    let subnets = encrypted.cidrs.clone();
+    let bridge = Bridge { index: 1, name: BRIDGE.to_owned(), mac: [0; 6], mtu: 0, subnets, ports: Vec::new() };
+    let mut tables = sample_tables();
+    tables.push((TableFamily::Inet, table(&encrypted, &Host::default())));
+    tables.push((TableFamily::Bridge, bridge_table(&encrypted, &bridge)));
+    tables
 }
 
 /// Makes a pod whose default route leads through another network look and work like any other.
@@ -224,11 +233,11 @@ pub(super) fn remaining_table(engine_bridges: &BTreeSet<String>, encrypted: &[Ip
     if !engine_bridges.is_empty() {
         let mut guard = vec![KNOWN_CONNECTION.to_owned(), TRANSLATED.to_owned()];
         guard.extend(engine_bridges.iter().map(|name| close_bridge(name)));
-        chains.push(TableChain::base("forward", "filter hook forward", EARLY, guard));
+        chains.push(TableChain::base("forward", stages::POD_GUARD, "forward", guard));
     }
     if !encrypted.is_empty() {
         let drops = encrypted.iter().map(drop_unrouted).collect();
-        chains.push(TableChain::base("no-clear-text", "filter hook postrouting", EARLY, drops));
+        chains.push(TableChain::base("no-clear-text", stages::POD_GUARD, "postrouting", drops));
     }
     if chains.is_empty() { None } else { Some(Table { sets: Vec::new(), chains }) }
 }
@@ -278,7 +287,8 @@ fn prerouting(plan: &Plan) -> Vec<String> {
 /// Opens the tunnel's port to the nodes and closes it to all others, and admits the nodes' probes.
 fn input(plan: &Plan) -> Vec<String> {
     let port = plan.tunnel.port();
-    let mut rules = Vec::new();
+    // The first reply of a WireGuard peer is not assured yet, so its flow still gets the mark.
+    let mut rules = vec!["ct state established ct status assured accept".to_owned()];
     // A node behind NAT sends from an unknown address. That is safe, as WireGuard answers nobody without a known key.
     let is_open_to_all = plan.tunnel == Tunnel::WireGuard && plan.has_nat;
     if !is_open_to_all {
@@ -308,6 +318,12 @@ fn input(plan: &Plan) -> Vec<String> {
 fn forward(plan: &Plan, host: &Host) -> Vec<String> {
     let tunnel = plan.tunnel.device();
     let mut rules = check_gateway(plan);
+    // For containers whose MTU is larger than that of the route.
+    for range in &plan.cluster_cidrs {
+        let is_syn = "tcp flags & (syn | rst) == syn";
+        rules.push(format!("{is_syn} {} daddr {range} tcp option maxseg size set rt mtu", keyword(range)));
+    }
+    rules.push(KNOWN_CONNECTION.to_owned());
     if plan.tunnel != Tunnel::WireGuard {
         // A container could send VXLAN to another node. Once masqueraded, that would seem to come from this node.
         let port = plan.tunnel.port();
@@ -315,12 +331,6 @@ fn forward(plan: &Plan, host: &Host) -> Vec<String> {
             rules.push(format!("udp dport {port} {ip} daddr @{ip}-nodes {ip} saddr != @{ip}-nodes drop"));
         }
     }
-    // For containers whose MTU is larger than that of the route.
-    for range in &plan.cluster_cidrs {
-        let is_syn = "tcp flags & (syn | rst) == syn";
-        rules.push(format!("{is_syn} {} daddr {range} tcp option maxseg size set rt mtu", keyword(range)));
-    }
-    rules.push(KNOWN_CONNECTION.to_owned());
     rules.push(TRANSLATED.to_owned());
     for ip in FAMILIES {
         rules.push(format!("iif @outward-bridges {ip} saddr @{ip}-guests {ip} daddr @{ip}-pods {} accept", admit()));
@@ -419,7 +429,7 @@ pub(super) fn bridge_table(plan: &Plan, bridge: &Bridge) -> Table {
     }
     Table {
         sets: vec![Set::new("ports", "type iface_index;", &bridge.ports)],
-        chains: vec![TableChain::base("prerouting", "filter hook prerouting", BEFORE_BRIDGE_NETFILTER, rules)],
+        chains: vec![TableChain::base("prerouting", stages::POD_BRIDGE, "prerouting", rules)],
     }
 }
 

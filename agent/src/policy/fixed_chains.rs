@@ -5,9 +5,11 @@
 
 use super::denials::DenialSet;
 use super::render::{INTERFACE_FLAG, address_type};
-use super::stamps::{self, WATCHED_MARK};
+use super::stamps;
 use crate::kernel::keeper::{Set, Table, TableChain, match_family};
 use crate::kernel::snapshot::PROBE_PORT;
+use crate::packet_path::marks::WATCHED_MARK;
+use crate::packet_path::stages::{self, Stage};
 use crate::plan::Family;
 use crate::plan::host::DNS_ADDRESS;
 use crate::plan::nftables::set::family_name;
@@ -16,14 +18,33 @@ use fairlead_proto::model::pod_network::{VXLAN_PORT, WIREGUARD_PORT};
 use fairlead_proto::model::policy::Direction;
 use ipnet::IpNet;
 
-/// The hooks and priorities at which a packet has its final destination, and still its client's address. They come just
-/// before those of outlier detection, so that a denied connection does not count as a failed one.
-const NAT_HOOKS: [(&str, i32); 2] = [("prerouting", -86), ("output", -86)];
+/// A hook at which policies are enforced, with the stages of its two chains.
+struct Enforcement {
+    hook: &'static str,
+    egress: Stage,
+    ingress: Stage,
+}
+
+/// The hooks for arriving packets and for departing ones.
+const NAT_HOOKS: [Enforcement; 2] = [
+    Enforcement { hook: "prerouting", egress: stages::POLICY_EGRESS, ingress: stages::POLICY_INGRESS },
+    Enforcement { hook: "output", egress: stages::POLICY_EGRESS, ingress: stages::POLICY_INGRESS },
+];
 /// The same for IPVS, which selects the endpoint later.
-const IPVS_HOOKS: [(&str, i32); 2] = [("input", 104), ("postrouting", 84)];
-/// Before the pod network redirects frames to the host.
-const GUARD_PRIORITY: i32 = -260;
-const BRIDGE_PRIORITY: i32 = -190;
+const IPVS_HOOKS: [Enforcement; 2] = [
+    Enforcement {
+        hook: "input",
+        egress: stages::POLICY_IPVS_ARRIVAL_EGRESS,
+        ingress: stages::POLICY_IPVS_ARRIVAL_INGRESS,
+    },
+    Enforcement {
+        hook: "postrouting",
+        egress: stages::POLICY_IPVS_DEPARTURE_EGRESS,
+        ingress: stages::POLICY_IPVS_DEPARTURE_INGRESS,
+    },
+];
+const BRIDGE_HOOK: Enforcement =
+    Enforcement { hook: "forward", egress: stages::POLICY_BRIDGED_EGRESS, ingress: stages::POLICY_BRIDGED_INGRESS };
 
 pub(super) const POLICY_PROTOCOLS: &str = "{ tcp, udp, sctp }";
 pub(super) const PORT: &str = "meta l4proto . th dport";
@@ -47,33 +68,38 @@ pub(super) struct Layout {
     pub bridged_families: Vec<Family>,
 }
 
-fn directions(has_egress: bool) -> &'static [&'static str] {
-    if has_egress { &["egress", "ingress"] } else { &["ingress"] }
+impl Enforcement {
+    /// Returns the directions that need a base chain, with their stages.
+    fn directions(&self, has_egress: bool) -> impl Iterator<Item = (&'static str, Stage)> + use<> {
+        let egress = has_egress.then_some(("egress", self.egress));
+        egress.into_iter().chain([("ingress", self.ingress)])
+    }
 }
 
 /// Returns the fixed part of the `inet` table.
 pub(super) fn host_table(layout: &Layout) -> Table {
     let mut chains = Vec::new();
     let [arrival, departure] = if layout.is_ipvs { IPVS_HOOKS } else { NAT_HOOKS };
-    for (hook, priority) in [arrival, departure] {
-        let sees_users = hook == departure.0;
+    for enforcement in [&arrival, &departure] {
+        let hook = enforcement.hook;
+        let sees_users = hook == departure.hook;
         let sees_containers = hook != "output";
         let has_egress = (sees_users && layout.restricts_users) || (sees_containers && layout.restricts_addresses);
-        for (offset, direction) in (0..).zip(directions(has_egress)) {
-            let mut rules = match *direction {
+        for (direction, stage) in enforcement.directions(has_egress) {
+            let mut rules = match direction {
                 "egress" => vec!["ct state established,related accept".to_owned()],
                 _ => vec![
                     format!("ct state established,related ct mark & {WATCHED_MARK:#x} == 0 accept"),
                     "ct direction reply accept".to_owned(),
                 ],
             };
-            if hook == arrival.0 {
+            if hook == arrival.hook {
                 // It was judged on its way out, where its user was known.
                 rules.push("iif \"lo\" accept".to_owned());
             }
             rules.push(format!("goto check-{direction}"));
             let name = format!("{hook}-{direction}");
-            chains.push(TableChain::base(&name, &format!("filter hook {hook}"), priority + offset, rules));
+            chains.push(TableChain::base(&name, stage, hook, rules));
         }
     }
     let check = [stamps::select_marked(), look_up_host_destination("ingress")].concat();
@@ -196,14 +222,14 @@ pub(super) fn bridge_table(layout: &Layout) -> Table {
         }
     }
     if !layout.bridged_families.is_empty() {
-        let hook = "filter hook forward";
-        for (offset, direction) in (0..).zip(directions(layout.restricts_addresses)) {
+        let hook = BRIDGE_HOOK.hook;
+        for (direction, stage) in BRIDGE_HOOK.directions(layout.restricts_addresses) {
             let mut rules = vec![format!("{IS_LATER_SEGMENT} accept")];
             let check = |family: &Family| format!("meta protocol {} goto check-{direction}", family_name(*family));
             rules.extend(layout.bridged_families.iter().map(check));
-            chains.push(TableChain::base(&format!("forward-{direction}"), hook, BRIDGE_PRIORITY + offset, rules));
+            chains.push(TableChain::base(&format!("forward-{direction}"), stage, hook, rules));
         }
-        chains.push(TableChain::base("remember-flows", hook, BRIDGE_PRIORITY + 2, remember));
+        chains.push(TableChain::base("remember-flows", stages::POLICY_BRIDGED_FLOWS, hook, remember));
     }
     chains.push(TableChain::regular("check-ingress", look_up_destination("ingress")));
     // Traffic within a bridge involves neither another node nor a Service.
@@ -232,10 +258,20 @@ fn guard_chain(direction: Direction) -> TableChain {
     rules.extend(per_family(|ip| format!("{ip} {side} @guarded-{ip}-networks meta {interface}kind \"veth\" drop")));
     // No other rule knows the pod by a link-local, broadcast or multicast address.
     rules.push(format!("meta protocol {{ ip, ip6 }} {port} @{role}-bridge-ports drop"));
-    TableChain::base(&format!("guard-{hook}"), &format!("filter hook {hook}"), GUARD_PRIORITY, rules)
+    TableChain::base(&format!("guard-{hook}"), stages::POLICY_ADDRESS_GUARD, hook, rules)
 }
 
 /// Returns a rule for `ip` and one for `ip6`.
 pub(super) fn per_family(rule: impl Fn(&str) -> String) -> Vec<String> {
     Family::ALL.map(|family| rule(family_name(family))).into()
+}
+
+/// Returns the tables of a node with every kind of policy.
+#[cfg(test)]
+pub(crate) fn all_tables(is_ipvs: bool) -> Vec<(crate::kernel::keeper::TableFamily, Table)> {
+    use crate::kernel::keeper::TableFamily;
+    let bridged_families = vec![Family::V4];
+    let layout =
+        Layout { is_ipvs, restricts_addresses: true, restricts_users: true, bridged_families, ..Layout::default() };
+    vec![(TableFamily::Inet, host_table(&layout)), (TableFamily::Bridge, bridge_table(&layout))]
 }

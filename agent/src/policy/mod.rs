@@ -30,6 +30,8 @@ mod users;
 
 pub use commands::HostPolicy;
 pub(crate) use enforcer::sample_tables;
+#[cfg(test)]
+pub(crate) use fixed_chains::all_tables;
 
 use crate::host::conditions::Reporter;
 use crate::kernel::keeper::Inventory;

@@ -8,18 +8,11 @@
 use super::fixed_chains::{IS_LATER_SEGMENT, Layout, POLICY_PROTOCOLS, PORT, original_port, per_family};
 use super::render::address_type;
 use crate::kernel::keeper::{Set, Table, TableChain};
-use crate::packet::tcp::PROBE_WINDOW;
+use crate::packet_path::headers::{CAUGHT_PROBE_SEQUENCE, MAX_HOPS, PROBE_HOP_LIMIT, PROBE_WINDOW, STAMP_HOP_LIMIT};
+use crate::packet_path::marks::WATCHED_MARK;
 use crate::plan::Family;
 use crate::plan::nftables::set::family_name;
-use crate::pod_network::CAUGHT_PROBE_SEQUENCE;
-use fairlead_proto::half_open::PROBE_HOP_LIMIT;
 
-/// The bit of the conntrack mark with which an established connection still passes the ingress rules.
-pub(super) const WATCHED_MARK: u32 = 0x0200_0000;
-
-/// A mark is still recognized after this many routers.
-const MAX_HOPS: u8 = 16;
-const STAMP_HOP_LIMIT: u8 = PROBE_HOP_LIMIT - 2 * MAX_HOPS;
 const USUAL_HOP_LIMIT: u8 = 64;
 /// The kinds of the TCP options for Fast Open, with which a SYN's data would reach the program.
 const FAST_OPEN_OPTIONS: [u8; 2] = [34, 254];

@@ -1,5 +1,5 @@
 //! Starts the tasks of fast failover: outlier ejection, address announcement, path probes and host monitoring.
-//! The connection counters start here too, because they share a table with outlier ejection.
+//! The connection counters start here too, because they share a table with these tasks.
 
 use super::workloads::Discovery;
 use crate::config::{Config, RunOptions};
@@ -7,6 +7,7 @@ use crate::diagnostics::queries::DataplaneQueries;
 use crate::error::AgentError;
 use crate::host::conditions::Reporter;
 use crate::kernel::keeper::Inventory;
+use crate::shared_table::SharedTable;
 use crate::sync::Failover;
 use crate::{address_hook, announce, host_monitor, outlier, path, traffic};
 use fairlead_proto::tasks::Tasks;
@@ -45,6 +46,7 @@ pub(super) async fn start(
         traffic::Context { facts: dataplane.facts.clone(), namespace: namespace.clone(), shared: shared.clone() };
     let counters = traffic::start(context, &options.traffic, tasks, cancel);
     failover.traffic = options.traffic.clone();
+    let shared_table = SharedTable::new(mode, inventory.clone(), counters);
 
     let context = outlier::Context {
         mode,
@@ -53,7 +55,7 @@ pub(super) async fn start(
         link: failover.link.clone(),
         ejections: failover.ejections.clone(),
     };
-    outlier::start_with(context, inventory.clone(), counters, tasks, cancel);
+    outlier::start_with(context, shared_table.clone(), tasks, cancel);
 
     let context = announce::Context {
         node_name: config.node_name.clone(),
@@ -72,6 +74,7 @@ pub(super) async fn start(
         hook: failover.hook.subscribe(),
         packets_per_second: options.announce_rate,
         inventory: inventory.clone(),
+        shared_table: shared_table.clone(),
     };
     let (support, addresses) = announce::start_with(context, announce_options, tasks, cancel);
     failover.support = Some(support);
@@ -87,6 +90,7 @@ pub(super) async fn start(
         addresses,
         client_failures: failover.ejections.client_failures(),
         inventory: inventory.clone(),
+        shared_table,
         is_enabled: options.probe_paths,
     };
     failover.paths = Some(path::start(context, tasks, cancel));

@@ -2,14 +2,13 @@
 
 use crate::kernel::keeper::{Table, TableFamily, TableId};
 use crate::kernel::linux::run;
-use crate::plan::Family;
-use crate::{outlier, pod_network, policy};
+use crate::{pod_network, policy, shared_table};
 
 /// Returns each feature whose rules this host refuses, with the error. It changes nothing, needs `CAP_NET_ADMIN`, and
 /// blocks.
 #[must_use]
 pub fn unsupported_features() -> Vec<(&'static str, String)> {
-    let counters = vec![(TableFamily::Ip, outlier::sample_table(Family::V4))];
+    let counters = vec![(TableFamily::Ip, shared_table::sample_table())];
     let features = [
         ("traffic figures or fast ejection", counters),
         ("pod network", pod_network::sample_tables()),

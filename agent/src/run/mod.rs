@@ -3,6 +3,8 @@
 //! This file checks the configuration, loads the saved state and selects the data plane. `startup` then starts the
 //! tasks.
 
+#[cfg(test)]
+mod base_chains;
 mod failover;
 pub(crate) mod feature_trial;
 pub mod modes;

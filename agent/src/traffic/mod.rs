@@ -1,7 +1,7 @@
 //! Counts the new connections to Services, for `fairlead top` and for Prometheus.
 //!
-//! 1. The kernel counts attempts, answers and refusals in nftables sets (`rules`), whatever the data plane is. Outlier
-//!    detection installs those rules in its table, and [`CounterTables`] connects the two modules.
+//! 1. The kernel counts attempts, answers and refusals in nftables sets (`rules`), whatever the data plane is. Those
+//!    rules are part of the shared table, and [`CounterTables`] connects the two modules.
 //! 2. The `task` reads the sets, and `tally` turns two readings into the connections and failures between them.
 //! 3. `services` finds the Service of each and keeps the totals, which `prometheus` renders.
 //! 4. `history` keeps the last minute for the servers' queries, and `callers` names the clients in it.
@@ -21,7 +21,7 @@ mod tables;
 mod tally;
 mod task;
 
-pub(crate) use rules::{COUNTED_MARK, Scope, counting_rules};
+pub(crate) use rules::{Scope, counting_rules};
 pub(crate) use tables::{CounterTables, Installation};
 pub(crate) use task::Context;
 

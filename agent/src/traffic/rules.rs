@@ -13,26 +13,20 @@
 use super::tally::{Flow, Stage, TIMEOUT};
 use crate::kernel::keeper::{Set, TableChain, match_bits};
 use crate::kernel::linux::wire::parse_address;
-use crate::packet::tcp::PROBE_WINDOW;
+use crate::packet_path::headers::{MAX_HOPS, PROBE_HOP_LIMIT, PROBE_WINDOW};
+use crate::packet_path::marks::COUNTED_MARK;
+use crate::packet_path::stages;
 use crate::plan::Family;
 use crate::plan::flows::Frontend;
 use crate::plan::host::{ADMITTED_FLOW_MARK, DNS_ADDRESS};
 use crate::plan::nftables::set::family_name;
 use crate::plan::service::Protocol;
-use fairlead_proto::half_open::PROBE_HOP_LIMIT;
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-/// The bit of the conntrack mark that says that no further reply of a connection counts.
-pub(crate) const COUNTED_MARK: u32 = 0x0400_0000;
-
 /// The most keys in a set of attempts. Reading a full set takes about 30 ms.
 pub(super) const MAX_KEYS: usize = 16_384;
-/// A probe is still recognized after this many routers.
-const MAX_PROBE_HOPS: u8 = 16;
-/// A priority of NAT chains that is after every translation, and before the nftables data plane rejects a connection.
-const BEFORE_REJECTION: i32 = 999;
 
 /// What the counters of one family cover.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -237,7 +231,7 @@ impl Planner {
         let mut chains = vec![TableChain::regular("count-unserved", count)];
         for hook in ["prerouting", "output"] {
             let name = format!("unserved-{hook}");
-            chains.push(TableChain::base(&name, &format!("nat hook {hook}"), BEFORE_REJECTION, select.clone()));
+            chains.push(TableChain::base(&name, stages::COUNT_UNSERVED, hook, select.clone()));
         }
         chains
     }
@@ -246,7 +240,7 @@ impl Planner {
     fn not_clients(&self) -> [String; 3] {
         let hop_limit = if self.family == Family::V4 { "ip ttl" } else { "ip6 hoplimit" };
         [
-            format!("{hop_limit} {}-{PROBE_HOP_LIMIT}", PROBE_HOP_LIMIT - MAX_PROBE_HOPS),
+            format!("{hop_limit} {}-{PROBE_HOP_LIMIT}", PROBE_HOP_LIMIT - MAX_HOPS),
             // The path probes of version 0.3.0 have only this mark.
             format!("tcp window {PROBE_WINDOW}"),
             // Conntrack also picks up connections that it has forgotten.

@@ -1,4 +1,4 @@
-//! The state that the reader of the counters shares with outlier detection, which installs them.
+//! The state that the reader of the counters shares with the table that holds them.
 
 use super::rules::Scope;
 use crate::plan::Family;

@@ -137,10 +137,8 @@ fn assert_stop_keeps_and_cleanup_removes_rules(host: &Host, mode: &str) {
         let output = host.run_client(&["apply", "--wait=programmed", "--timeout=20s", "-f", "-"], &service("web"));
         output.status.success().then_some(())
     });
-    // These tables are not part of the data plane, so the agent's acknowledgement does not wait for them.
-    for name in ["fairlead-probes", "fairlead-outlier"] {
-        eventually(name, || host.dump().iter().any(|line| line.to_lowercase().contains(name)).then_some(()));
-    }
+    // This table is not part of the data plane, so the agent's acknowledgement does not wait for it.
+    eventually("the shared table", || host.dump().iter().any(|line| line.contains("fairlead-outlier")).then_some(()));
     let applied = host.dump();
     assert_ne!(applied, before, "{}", agent.output());
     for name in ["lo:fairlead", "fairlead-dns"] {

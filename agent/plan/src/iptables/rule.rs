@@ -16,8 +16,8 @@ use std::ops::RangeInclusive;
 #[doc(hidden)]
 pub use crate::compat::iptables::rule::*;
 
-/// The packet mark bit that requests masquerading. kube-proxy uses the same bit.
-pub const MASQUERADE_MARK: u32 = 0x4000;
+pub use crate::packet_path::marks::MASQUERADE_MARK;
+
 /// The maximum length of a rule comment in the kernel.
 const MAX_COMMENT_BYTES: usize = 255;
 /// Starts the comment of a rule for a range of ports. Other comments start with fixed words or a Service's name.

@@ -18,7 +18,7 @@ use std::ops::Range;
 pub use crate::compat::ipvs::server::*;
 
 /// The range of packet marks that select Fairlead's virtual servers.
-pub const MARKS: Range<u32> = 0x7f00_0000..0x8000_0000;
+pub const MARKS: Range<u32> = crate::packet_path::marks::VIRTUAL_SERVER_MARKS;
 /// The number of usable marks: those in [`MARKS`] without the masquerade bit.
 pub const MAX_MARKS: u32 = (MARKS.end - MARKS.start) / 2;
 

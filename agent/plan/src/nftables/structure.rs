@@ -21,6 +21,7 @@ use crate::nftables::class::Class;
 use crate::nftables::diff;
 use crate::nftables::op::Op;
 use crate::nftables::set::{Set, family_name};
+use crate::packet_path::stages::{self, Stage};
 use crate::service::Protocol;
 use crate::{Family, NodeFacts};
 use ipnet::IpNet;
@@ -36,13 +37,6 @@ pub const TABLE: &str = "fairlead";
 pub const PICKS: &str = "picks";
 /// The maximum number of session affinity entries for each distinct timeout.
 pub const MAX_AFFINITY_CLIENTS: u32 = 262_144;
-
-/// The hook priorities of destination and source NAT.
-const DSTNAT: i32 = -100;
-const SRCNAT: i32 = 100;
-/// The priorities of nat chains before and after those of other programs. The kernel rejects any lower one.
-const FIRST_NAT: i32 = -199;
-const LAST_NAT: i32 = 1_000;
 
 const NODE_PORT_KEY: &str = "meta l4proto . th dport";
 const MASQUERADE: &str = "masquerade fully-random";
@@ -177,8 +171,8 @@ impl StructureBuilder<'_> {
     }
 
     fn add_fixed_chains(&self, chains: &mut BTreeMap<String, Vec<String>>) {
-        let mut add_base_chain = |name: &str, (kind, hook, priority): (&str, &str, i32), rules: Vec<String>| {
-            let line = hook_line(kind, hook, priority, "accept");
+        let mut add_base_chain = |name: &str, stage: Stage, hook: &str, rules: Vec<String>| {
+            let line = hook_line(stage.kind, hook, stage.priority, "accept");
             chains.insert(name.to_owned(), std::iter::once(line).chain(rules).collect());
         };
         let single_rule = |rule: &str| vec![rule.to_owned()];
@@ -187,24 +181,24 @@ impl StructureBuilder<'_> {
             // A UDP flow without replies stays new, and must end when its source is no longer allowed.
             if has_ranges {
                 let rule = single_rule("ct state new jump check");
-                add_base_chain(&format!("check-{hook}"), ("filter", hook, DSTNAT - 10), rule);
+                add_base_chain(&format!("check-{hook}"), stages::SOURCE_RANGES, hook, rule);
             }
-            add_base_chain(&format!("nat-{hook}"), ("nat", hook, DSTNAT), single_rule("jump services"));
-            add_base_chain(&format!("refuse-{hook}"), ("nat", hook, LAST_NAT), single_rule("ct state new jump refuse"));
-            // No nat chain follows a translation, and forwarding overwrites the tag before the next hook.
+            add_base_chain(&format!("nat-{hook}"), stages::SERVICES, hook, single_rule("jump services"));
+            add_base_chain(&format!("refuse-{hook}"), stages::REFUSE, hook, single_rule("ct state new jump refuse"));
             if has_affinity {
                 let rule = single_rule("ct state new jump settle");
-                add_base_chain(&format!("settle-{hook}"), ("filter", hook, DSTNAT + 1), rule);
+                add_base_chain(&format!("settle-{hook}"), stages::AFFINITY, hook, rule);
             }
         }
         if let Some(guard) = self.facts.host.transit_guard(self.family) {
-            add_base_chain("filter-forward", ("filter", "forward", 0), transit_guard_rules(guard));
+            add_base_chain("filter-forward", stages::TRANSIT_GUARD, "forward", transit_guard_rules(guard));
         }
-        add_base_chain("clear-tag", ("nat", "postrouting", FIRST_NAT), vec![clear_tag_rule()]);
-        add_base_chain("clear-tag-input", ("nat", "input", FIRST_NAT), vec![clear_tag_rule()]);
+        add_base_chain("clear-tag", stages::CLEAR_POOL_TAG, "postrouting", vec![clear_tag_rule()]);
+        add_base_chain("clear-tag-input", stages::CLEAR_POOL_TAG, "input", vec![clear_tag_rule()]);
         add_base_chain(
             "nat-postrouting",
-            ("nat", "postrouting", SRCNAT),
+            stages::MASQUERADE,
+            "postrouting",
             single_rule("ct status dnat jump masquerading"),
         );
         chains.insert("check".to_owned(), self.check_rules());

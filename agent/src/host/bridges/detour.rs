@@ -9,14 +9,13 @@ use crate::host::bridges::select::Bridge;
 use crate::kernel::catalog::{BRIDGE_FORWARD_CHAIN, BRIDGE_PREROUTING_CHAIN};
 use crate::kernel::keeper::{Chain, Jump, Position};
 use crate::kernel::network::{RoutingRule, RuleAction, RuleSelector};
+use crate::packet_path::marks::DETOUR_MARK_BYTE;
 use crate::plan::Family;
 use crate::plan::host::{OWN_FLOW_MARK, SERVICE_FLOW_MARK};
 
 /// The packet mark of a reply, next to those that select virtual servers. A whole byte, so that no other program's
 /// packets have it by chance.
-const MARK: u32 = u32::from_be_bytes([MARK_BYTE, 0, 0, 0]);
-/// The top byte of [`MARK`], which also identifies its routing rules.
-pub const MARK_BYTE: u8 = 0x7e;
+const MARK: u32 = u32::from_be_bytes([DETOUR_MARK_BYTE, 0, 0, 0]);
 const MASK: u32 = 0xff00_0000;
 /// The table with the route to the IPVS device.
 pub const ROUTING_TABLE: u32 = 17_400;

@@ -7,6 +7,7 @@ use crate::kernel::KernelError;
 use crate::kernel::catalog::{BRIDGE_CHAINS, BRIDGES_TABLE};
 use crate::kernel::keeper::{self, ChainKeeper, Inventory, Table, TableFamily, TableKeeper};
 use crate::kernel::linux::{RouteSocket, routing_rules};
+use crate::packet_path::marks::DETOUR_MARK_BYTE;
 use crate::plan::Family;
 use crate::plan::ipvs::DEVICE;
 use std::collections::BTreeMap;
@@ -97,7 +98,7 @@ fn sync_routes(detours: &BTreeMap<Family, Detour>) -> Result<(), KernelError> {
                 socket.delete_default_route(family, detour::ROUTING_TABLE)?;
             }
         }
-        routing_rules::sync(&routing_rules::list()?, detour::MARK_BYTE, &rules)
+        routing_rules::sync(&routing_rules::list()?, DETOUR_MARK_BYTE, &rules)
     };
     sync().map_err(|source| netlink_error("routing replies on a bridge", source))
 }

@@ -14,6 +14,8 @@ mod select;
 mod table;
 
 pub(super) use install::remove_routes;
+#[cfg(test)]
+pub(crate) use table::full_table;
 
 use crate::host::Options;
 use crate::host::conditions::{self, Reporter};

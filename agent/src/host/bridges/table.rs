@@ -21,6 +21,7 @@ use crate::host::bridges::Frontend;
 use crate::host::bridges::select::Bridge;
 use crate::kernel::keeper::{Set, Table, TableChain, match_bits, match_family, match_service_flow};
 use crate::packet::{Mac, format_mac};
+use crate::packet_path::stages;
 use crate::plan::Family;
 use crate::plan::host::OWN_FLOW_MARK;
 use crate::plan::nftables::set::family_name;
@@ -28,13 +29,6 @@ use std::collections::BTreeSet;
 
 /// The destination MAC address that marks a frame for this host that bypassed `br_netfilter`.
 const BYPASSED: Mac = [0; 6];
-/// After defragmentation (-400), and before the `raw` table (-300).
-const BEFORE_CONNTRACK: i32 = -310;
-/// Around the prerouting chains of the data planes (-110 to -90) and of the pool addresses (-80).
-const BEFORE_SERVICES: i32 = -111;
-const AFTER_SERVICES: i32 = -79;
-
-const PREROUTING: &str = "filter hook prerouting";
 
 /// Returns the table, or `None` if it is not needed. `own_macs` are the addresses at which a frame is for this host.
 pub fn plan(
@@ -122,7 +116,7 @@ fn rerouting_chains(bridges: &[Bridge]) -> Vec<TableChain> {
         TableChain::regular("untranslate", untranslate),
         TableChain::regular("translate", translate),
         TableChain::regular("bypassed", bypassed),
-        TableChain::base("after-prerouting", PREROUTING, i32::MAX, dispatch),
+        TableChain::base("after-prerouting", stages::BRIDGE_UNTRANSLATE, "prerouting", dispatch),
     ]);
     chains
 }
@@ -138,8 +132,8 @@ fn ingress_chain(bridge: &Bridge) -> TableChain {
         // A packet that conntrack has not seen yet has the state `invalid`.
         rules.push(format!("ct state invalid {} goto bypassed", match_family(*family)));
     }
-    let hook = format!("filter hook ingress device \"{}\"", bridge.name);
-    TableChain::base(&format!("ingress-{}", bridge.index), &hook, i32::MIN, rules)
+    let hook = format!("ingress device \"{}\"", bridge.name);
+    TableChain::base(&format!("ingress-{}", bridge.index), stages::BRIDGE_TRANSLATE, &hook, rules)
 }
 
 /// Returns the chains that hide a frame between two other machines from the Service rules: `conceal` inverts the first
@@ -165,17 +159,23 @@ fn passing_chains(bridges: &[Bridge], is_iptables: bool) -> Vec<TableChain> {
         untrack.push(format!("{ip} daddr . meta l4proto . th dport @untracked-{ip} notrack"));
         untrack.push(format!("{ip} saddr . meta l4proto . th sport @untracked-{ip} notrack"));
     }
+    let is_concealed = vec!["meta pkttype other goto reveal".to_owned()];
     let mut chains = vec![
         TableChain::regular("conceal", conceal),
         TableChain::regular("reveal", reveal),
-        TableChain::base("before-services", PREROUTING, BEFORE_SERVICES, dispatch("conceal")),
-        TableChain::base("after-services", PREROUTING, AFTER_SERVICES, vec!["meta pkttype other goto reveal".into()]),
+        TableChain::base("before-services", stages::CONCEAL_PASSING_FRAMES, "prerouting", dispatch("conceal")),
+        TableChain::base("after-services", stages::REVEAL_PASSING_FRAMES, "prerouting", is_concealed),
     ];
     // iptables mode drops connections to restricted frontends in the forward hook, where the destination is revealed
     // again. Untracked packets escape those rules.
     if is_iptables {
         chains.push(TableChain::regular("untrack", untrack));
-        chains.push(TableChain::base("before-conntrack", PREROUTING, BEFORE_CONNTRACK, dispatch("untrack")));
+        chains.push(TableChain::base(
+            "before-conntrack",
+            stages::UNTRACK_PASSING_FRAMES,
+            "prerouting",
+            dispatch("untrack"),
+        ));
     }
     chains
 }
@@ -195,7 +195,17 @@ fn guard_chain(bridges: &[Bridge]) -> Option<TableChain> {
             rules.push(format!("iif {index} oif {index} ether daddr @own-macs {} drop", match_family(*family)));
         }
     }
-    Some(TableChain::base("forward", "filter hook forward", 0, rules))
+    Some(TableChain::base("forward", stages::BRIDGE_TRANSIT_GUARD, "forward", rules))
+}
+
+/// Returns the table of a bridge that needs every remedy.
+#[cfg(test)]
+pub(crate) fn full_table() -> Table {
+    let bridge = Bridge { guarded: vec![Family::V4], ..crate::host::bridges::select::tests::lan_bridge() };
+    let protocol = crate::plan::service::Protocol::Tcp;
+    let frontend = Frontend { address: "192.0.2.200:80".parse().unwrap(), protocol, is_restricted: true };
+    let is_iptables = true;
+    plan(&[bridge], &BTreeSet::new(), &[frontend].into(), is_iptables).unwrap()
 }
 
 #[cfg(test)]

@@ -10,6 +10,8 @@ mod rules;
 
 pub use install::Backend;
 pub(super) use install::{remove_address, remove_rules};
+#[cfg(test)]
+pub(crate) use rules::table;
 
 use crate::host::conditions::Reporter;
 use crate::kernel::KernelError;

@@ -4,6 +4,7 @@
 
 use crate::kernel::catalog::DNS_CHAINS;
 use crate::kernel::keeper::{Chain, Jump, Position, Table, TableChain};
+use crate::packet_path::stages;
 use crate::plan::host::{ADMITTED_FLOW_MARK, DNS_CHAIN};
 use crate::plan::iptables::rule::service_flow_target;
 use fairlead_server_dns::{NODE_LOCAL_ADDRESS, NODE_LOCAL_PORT};
@@ -15,15 +16,13 @@ pub const FRONTEND: SocketAddr = SocketAddr::new(IpAddr::V4(NODE_LOCAL_ADDRESS),
 pub const LISTENER: SocketAddr = SocketAddr::new(IpAddr::V4(NODE_LOCAL_ADDRESS), NODE_LOCAL_PORT);
 
 const PROTOCOLS: [&str; 2] = ["udp", "tcp"];
-/// Before iptables and the container engines (-100), which translate a published port 53 on every local address.
-const NAT_PRIORITY: i32 = -110;
 
 /// Returns the table of nftables mode, in the `ip` family. Containers' queries pass prerouting, and the host's output.
 pub fn table() -> Table {
     let port = FRONTEND.port();
     let actions = format!("ct mark set ct mark | {ADMITTED_FLOW_MARK:#x} dnat to {LISTENER}");
     let rules = PROTOCOLS.map(|protocol| format!("ip daddr {NODE_LOCAL_ADDRESS} {protocol} dport {port} {actions}"));
-    let chain = |hook| TableChain::base(hook, &format!("nat hook {hook}"), NAT_PRIORITY, rules.to_vec());
+    let chain = |hook| TableChain::base(hook, stages::LOCAL_DNS, hook, rules.to_vec());
     Table { sets: Vec::new(), chains: vec![chain("prerouting"), chain("output")] }
 }
 

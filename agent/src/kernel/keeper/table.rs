@@ -1,6 +1,7 @@
 //! Describes an nftables table, and plans the `nft` script that installs it. Pure.
 
 use super::baseline::Baseline;
+use crate::packet_path::stages::Stage;
 use crate::plan::Family;
 use crate::plan::host::SERVICE_FLOW_MARK;
 use std::collections::{BTreeMap, BTreeSet};
@@ -117,9 +118,10 @@ impl TableChain {
         Self { name: name.to_owned(), declaration: None, rules }
     }
 
-    /// A chain that packets enter at a hook. `hook` starts with the chain's type, as in `filter hook forward`.
-    pub fn base(name: &str, hook: &str, priority: i32, rules: Vec<String>) -> Self {
-        let declaration = format!("type {hook} priority {priority};");
+    /// A chain that packets enter at one of the hooks of `stage`. An ingress `hook` is followed by its device.
+    pub fn base(name: &str, stage: Stage, hook: &str, rules: Vec<String>) -> Self {
+        debug_assert!(stage.hooks.iter().any(|listed| hook.starts_with(listed)), "{stage:?} lacks the hook {hook}");
+        let declaration = format!("type {} hook {hook} priority {};", stage.kind, stage.priority);
         Self { declaration: Some(declaration), ..Self::regular(name, rules) }
     }
 }
@@ -314,7 +316,12 @@ mod tests {
     fn table(rule: &str, ports: &[u16]) -> Table {
         Table {
             sets: vec![Set::new("ports", "type inet_service;", ports)],
-            chains: vec![TableChain::base("input", "filter hook input", 0, vec![rule.to_owned()])],
+            chains: vec![TableChain::base(
+                "input",
+                crate::packet_path::stages::POOL_ARP,
+                "input",
+                vec![rule.to_owned()],
+            )],
         }
     }
 

@@ -104,7 +104,7 @@ impl TableReader {
     pub(super) fn list(&mut self, id: TableId, table: &Table, depth: Depth) -> io::Result<Option<(Counts, Hashes)>> {
         let Some(header) = self.get(NFT_MSG_GETTABLE, selector(id))? else { return Ok(None) };
         // A reloaded table may differ in nothing but an anonymous set, which rules only name.
-        let handle = (id.name != catalog::SHARED_TABLE).then(|| find_attribute(&header, NFTA_TABLE_HANDLE));
+        let handle = (id.name != catalog::STANDBY_TABLE).then(|| find_attribute(&header, NFTA_TABLE_HANDLE));
         let mut hashes =
             Hashes::from([(Part::Table, [hash((handle, find_attribute(&header, NFTA_TABLE_FLAGS)))].into())]);
 

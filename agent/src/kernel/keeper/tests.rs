@@ -30,7 +30,12 @@ fn table(ports: impl IntoIterator<Item = u16>) -> Table {
             Set::new("ports", "type inet_service;", ports),
             Set::dynamic("seen", "type ipv4_addr; flags dynamic;"),
         ],
-        chains: vec![TableChain::base("input", "filter hook input", 0, rules.map(str::to_owned).into())],
+        chains: vec![TableChain::base(
+            "input",
+            crate::packet_path::stages::POOL_ARP,
+            "input",
+            rules.map(str::to_owned).into(),
+        )],
     }
 }
 

@@ -2,10 +2,11 @@
 
 use crate::failover_timers::ejection::UNANSWERED_TIMEOUT;
 use crate::outlier::detector::Reason;
-use crate::outlier::readings::{RETRIED_TIMEOUT, Reading, Readings, Times, USED_TIMEOUT};
+use crate::outlier::readings::{Reading, Readings, Times};
 use crate::outlier::state::State;
 use crate::outlier::survey::{Connection, Surveys};
 use crate::outlier::traffic::Traffic;
+use crate::shared_table::handshakes::{RETRIED_TIMEOUT, USED_TIMEOUT};
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 

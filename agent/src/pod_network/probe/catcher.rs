@@ -7,16 +7,14 @@ use crate::kernel::catalog::PODS_TABLE;
 use crate::kernel::keeper::{Set, Table, TableChain};
 use crate::kernel::linux::NftSocket;
 use crate::kernel::linux::wire::parse_address;
-use crate::packet::tcp::PROBE_WINDOW;
+use crate::packet_path::headers::{CAUGHT_PROBE_SEQUENCE, PROBE_WINDOW};
+use crate::packet_path::stages;
 use crate::plan::Family;
 use crate::plan::nftables::set::family_name;
 use std::io;
 use std::net::IpAddr;
 
-/// The sequence number of the probes that are to be caught.
-pub(crate) const SEQUENCE: u32 = 0xfa11_ca7c;
 const SET: &str = "caught";
-const AFTER_FIREWALLS: i32 = 450;
 
 /// A probe as it would have left the host, or reached a local endpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -33,13 +31,13 @@ pub(in crate::pod_network) fn table(family: Family) -> Table {
     let key = format!("{ip} saddr . {ip} daddr . tcp sport");
     let key_type = format!("type {address} . {address} . inet_service;");
     let set = Set::dynamic(SET, &format!("{key_type} size 256; flags dynamic,timeout; timeout 3s;"));
-    // Every packet of the host passes this rule, and nearly all leave at its first tests.
-    let select = vec![format!("tcp window {PROBE_WINDOW} tcp sequence {SEQUENCE} tcp flags == syn goto catch")];
+    let is_probe = format!("tcp window {PROBE_WINDOW} tcp sequence {CAUGHT_PROBE_SEQUENCE} tcp flags == syn");
+    let select = vec![format!("{is_probe} goto catch")];
     let chains = vec![
         // Two rules, because a full set would end the first.
         TableChain::regular("catch", vec![format!("add @{SET} {{ {key} }}"), "drop".to_owned()]),
-        TableChain::base("input", "filter hook input", AFTER_FIREWALLS, select.clone()),
-        TableChain::base("postrouting", "filter hook postrouting", AFTER_FIREWALLS, select),
+        TableChain::base("input", stages::CATCH_LOCAL_POD_PROBES, "input", select.clone()),
+        TableChain::base("postrouting", stages::CATCH_LEAVING_POD_PROBES, "postrouting", select),
     ];
     Table { sets: vec![set], chains }
 }

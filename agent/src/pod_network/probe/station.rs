@@ -12,6 +12,7 @@ use crate::kernel::snapshot::{NeighborEntry, NeighborTable, PROBE_DEVICE, PROBE_
 use crate::packet::ethernet::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, Frame};
 use crate::packet::socket::{self, Egress, PacketSocket};
 use crate::packet::{Mac, ip, neighbor, tcp};
+use crate::packet_path::headers::{CAUGHT_PROBE_SEQUENCE, PROBE_WINDOW};
 use crate::pod_network::bridges::Bridge;
 use crate::pod_network::plan::is_same_family;
 use ipnet::IpNet;
@@ -113,7 +114,7 @@ impl Station {
 
     /// Sends a SYN that the catcher ends. Should it be missing, the packet expires at the first router.
     pub fn send_syn_to_catcher(&self, destination: SocketAddr, source_port: u16) {
-        self.send_segment(destination.ip(), 2, syn(source_port, destination.port(), super::catcher::SEQUENCE));
+        self.send_segment(destination.ip(), 2, syn(source_port, destination.port(), CAUGHT_PROBE_SEQUENCE));
     }
 
     /// Waits for the next frame that tells something, and answers those that a container would. Cancel safe.
@@ -172,7 +173,7 @@ impl Station {
 
 /// Returns a SYN that outlier detection ignores. Without options, it is no path probe either.
 pub(super) fn syn(source_port: u16, destination_port: u16, sequence: u32) -> tcp::Header {
-    let (flags, window) = (tcp::SYN, tcp::PROBE_WINDOW);
+    let (flags, window) = (tcp::SYN, PROBE_WINDOW);
     tcp::Header { source_port, destination_port, sequence, acknowledged: 0, flags, window, max_segment_size: None }
 }
 
