@@ -12,6 +12,24 @@ static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;
 #[unsafe(export_name = "_rjem_malloc_conf")]
 static ALLOCATOR_SETTINGS: &[u8; 47] = b"narenas:1,dirty_decay_ms:2000,tcache_max:16384\0";
 
+/// Makes the calling thread cache only a few small blocks. An agent has many threads that are idle most of the time, and
+/// jemalloc empties a thread's cache only while that thread allocates.
+#[allow(unsafe_code, reason = "no safe wrapper exists")]
+pub(crate) fn shrink_thread_cache() {
+    #[cfg(feature = "jemalloc")]
+    {
+        use std::ptr::null_mut;
+
+        let name = c"thread.tcache.ncached_max.write";
+        // Each part is a range of sizes in bytes, and the number of blocks to keep of each size in it.
+        let mut limits = c"1-256:16|257-1024:4|1025-16384:0".as_ptr();
+        let length = size_of_val(&limits);
+        // SAFETY: this setting reads one pointer to a C string, which it neither changes nor keeps. If it fails, the cache
+        // only stays large.
+        unsafe { tikv_jemalloc_sys::mallctl(name.as_ptr(), null_mut(), null_mut(), (&raw mut limits).cast(), length) };
+    }
+}
+
 /// Makes glibc return the blocks of RocksDB's write buffers when they are freed. By default it raises this threshold
 /// after the first one, and keeps the later ones in an arena per thread. Call this before starting any thread.
 #[allow(unsafe_code, reason = "no safe wrapper exists")]

@@ -117,8 +117,14 @@ fn parse(matches: &ArgMatches) -> Result<Cli, clap::Error> {
 fn build_runtime(command: &Command) -> std::io::Result<Runtime> {
     match command {
         Command::Client(_) | Command::Dns(_) | Command::Man(_) => Builder::new_current_thread().enable_all().build(),
-        // Two workers suffice on any node, because slow work runs on dedicated threads.
-        Command::Agent(_) => Builder::new_multi_thread().worker_threads(2).enable_all().build(),
+        Command::Agent(_) => Builder::new_multi_thread()
+            // Two workers suffice on any node, because slow work runs on dedicated threads.
+            .worker_threads(2)
+            // Idle threads take turns at periodic work, so with the default of 10 s those of a peak would never end.
+            .thread_keep_alive(std::time::Duration::from_secs(1))
+            .on_thread_start(allocator::shrink_thread_cache)
+            .enable_all()
+            .build(),
         Command::Server(_) | Command::Dev(_) => Builder::new_multi_thread().enable_all().build(),
     }
 }
