@@ -237,8 +237,8 @@ fn rolling_replacement_under_load_fails_no_request() {
     let mut connection = connect(&net);
     let started = Instant::now();
     for app in &running {
-        // Draining the last pod fails, because no other endpoint can take over.
-        let output = cluster.run(&["drain", &format!("pod/{}", app.name), "--grace", "3s"], "");
+        // The last pod is drained too, but the command fails, because no other endpoint can take over.
+        let output = cluster.run(&["drain", &format!("pod/{}", app.name), "--grace", "3s", "--force"], "");
         let is_last = app.name == running[running.len() - 1].name;
         assert_eq!(output.status.success(), !is_last, "{}", combined_output(&output));
         assert!(
