@@ -69,8 +69,8 @@ pub(crate) mod stages {
     pub(crate) const COUNT_UNSERVED: Stage = nat(ENTRY, 999);
     /// Before any masquerading.
     pub(crate) const OWN_PROBES: Stage = nat(POSTROUTING, -198);
-    /// Before the firewall, which may hold an application's own defences.
-    pub(crate) const IPVS_PROBE_ARRIVAL: Stage = filter(INPUT, -450);
+    /// After routing, which may drop a client too. Before the firewall, which may hold an application's own defences.
+    pub(crate) const PROBE_ARRIVAL: Stage = filter(INPUT, -450);
     pub(crate) const IPVS_PROBE_DEPARTURE: Stage = filter(OUTPUT, 450);
 
     // `fairlead-pools`.

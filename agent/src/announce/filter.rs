@@ -88,17 +88,26 @@ impl Rules {
             is_loose: sysctl::read("netfilter/nf_conntrack_tcp_loose") != Some(0),
             is_liberal: sysctl::is_on("netfilter/nf_conntrack_tcp_be_liberal"),
         };
-        // This comes first, because the `inet` table of version 0.4.0 does the same job until it is replaced.
-        let addresses = inputs.translated_addresses();
-        if self.shared_addresses.as_ref() != Some(&addresses) {
-            self.shared_table.set_pool_addresses(&addresses);
-            self.shared_addresses = Some(addresses);
+        // At a start, the `inet` table may be that of version 0.4.0, which does the shared table's job too.
+        if self.shared_addresses.is_none() {
+            self.share_addresses(inputs);
         }
         let mut result = Ok(());
         for family in filter_rules::FAMILIES {
             result = result.and(self.sync_table(family, inputs, settings));
         }
-        result.and(self.sync_chains(inputs, settings))
+        result = result.and(self.sync_chains(inputs, settings));
+        // Otherwise this comes last, because new clients and handoffs need the other rules first.
+        self.share_addresses(inputs);
+        result
+    }
+
+    fn share_addresses(&mut self, inputs: &Inputs) {
+        let addresses = inputs.translated_addresses();
+        if self.shared_addresses.as_ref() != Some(&addresses) {
+            self.shared_table.set_pool_addresses(&addresses);
+            self.shared_addresses = Some(addresses);
+        }
     }
 
     fn sync_table(&mut self, family: TableFamily, inputs: &Inputs, settings: Settings) -> Result<(), KernelError> {

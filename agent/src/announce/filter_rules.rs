@@ -1,7 +1,7 @@
 //! Plans the nftables tables that every node keeps for the cluster's pool addresses. Pure.
 //!
 //! The `inet` table refuses what the data plane has not translated. The host would otherwise forward such a packet back
-//! onto the network that it came from. A packet of no connection passes no NAT chain, so the shared table drops it.
+//! onto the network that it came from. The shared table drops those that pass no NAT chain.
 //!
 //! IPVS mode refuses such packets by itself, but makes the addresses local on every node. The `arp` table keeps the
 //! kernel from speaking for them. The `ip` and `ip6` tables hold the `handoff_rules`, because the `inet` family cannot

@@ -1,7 +1,6 @@
 //! Answers dry probes with iptables, in the families in which the shared table cannot.
 
 use crate::announce::interfaces::Interfaces;
-use crate::kernel::KernelError;
 use crate::kernel::catalog::PROBES_CHAINS;
 use crate::kernel::keeper::{self, ChainKeeper, Inventory, Schedule, Status};
 use crate::plan::Family;
@@ -15,14 +14,15 @@ const SCHEDULE: Schedule = Schedule { check_interval: Duration::from_secs(2), re
 
 /// Runs for ever, in the calling thread's network namespace.
 pub(super) async fn maintain(shared_table: SharedTable, interfaces: watch::Receiver<Interfaces>, inventory: Inventory) {
-    let mut chains = Chains { inventory, keepers: BTreeMap::new() };
+    let mut keepers = BTreeMap::new();
     let mut has_warned = false;
     let sync = move |()| {
         let bridges = interfaces.borrow().bridges();
         let mut status = Status::Installed;
-        for family in Family::ALL {
-            let is_needed = shared_table.fails_to_answer_probes(family);
-            let Err(error) = chains.sync(family, is_needed, &bridges) else { continue };
+        for family in Family::ALL.into_iter().filter(|family| shared_table.fails_to_answer_probes(*family)) {
+            let new_keeper = || ChainKeeper::new(&inventory, &PROBES_CHAINS, keeper::default_iptables(family));
+            let chain = probe_answers::iptables_chain(family, &bridges);
+            let Err(error) = keepers.entry(family).or_insert_with(new_keeper).sync(&[chain]) else { continue };
             status = Status::Failed;
             if !has_warned {
                 has_warned = true;
@@ -34,23 +34,4 @@ pub(super) async fn maintain(shared_table: SharedTable, interfaces: watch::Recei
     // The periodic checks notice every change, and the caller cancels this by dropping it.
     let (_sender, no_input) = watch::channel(Some(()));
     keeper::maintain(None, SCHEDULE, no_input, CancellationToken::new(), sync).await;
-}
-
-struct Chains {
-    inventory: Inventory,
-    keepers: BTreeMap<Family, ChainKeeper>,
-}
-
-impl Chains {
-    /// Runs no program for a family that has never needed the chain.
-    fn sync(&mut self, family: Family, is_needed: bool, bridges: &[String]) -> Result<(), KernelError> {
-        if is_needed {
-            let new = || ChainKeeper::new(&self.inventory, &PROBES_CHAINS, keeper::default_iptables(family));
-            self.keepers.entry(family).or_insert_with(new).sync(&[probe_answers::iptables_chain(family, bridges)])?;
-        } else if let Some(unused) = self.keepers.get_mut(&family) {
-            unused.sync(&[])?;
-            self.keepers.remove(&family);
-        }
-        Ok(())
-    }
 }

@@ -68,8 +68,9 @@ impl Stack {
 impl Channel for Stack {
     fn send(&self, _: Flow, segment: &[u8]) -> io::Result<()> {
         let socket = SockRef::from(&self.socket);
-        // The first call may only return an ICMP error about an earlier packet. It also fails for a dry probe that has
-        // passed the firewall, and the rules then answer the second.
+        // An ICMP error about an earlier packet would fail the next call.
+        socket.take_error()?;
+        // The first call fails for a dry probe that has passed the firewall, and the rules then answer the second.
         if socket.send(segment).is_err() {
             socket.send(segment)?;
         }

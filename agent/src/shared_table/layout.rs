@@ -13,6 +13,8 @@ use std::net::IpAddr;
 pub(super) const POOL_ADDRESSES: &str = "pool-addresses";
 /// The first rule of each base chain. A connection is assured after its handshake.
 const ESTABLISHED: &str = "ct status assured accept";
+/// The hooks at which a packet is translated.
+const ENTRY_HOOKS: [&str; 2] = ["prerouting", "output"];
 
 /// What the table of one family is planned from, besides the counters' scope.
 #[derive(Clone)]
@@ -50,22 +52,36 @@ impl Layout {
         table
     }
 
+    /// Returns the table for a host that rejects the other features' rules, or `None` if it has no pool addresses.
+    pub fn pools_only(&self) -> Option<Table> {
+        if self.pool_addresses.is_empty() {
+            return None;
+        }
+        let mut table = Table::default();
+        self.add_pool_addresses(&mut table);
+        for hook in ENTRY_HOOKS {
+            let mut rules = vec![ESTABLISHED.to_owned()];
+            rules.extend(self.select_stray_packets(hook));
+            table.chains.push(TableChain::base(hook, stages::SHARED, hook, rules));
+        }
+        Some(table)
+    }
+
     fn add_base_chains(&self, table: &mut Table) {
-        let ip = family_name(self.family);
         let first_rules = |hook| {
             let mut rules = vec![ESTABLISHED.to_owned()];
-            if self.answers_probes {
+            // An arriving probe has yet to show that it can be routed.
+            if self.answers_probes && hook != "prerouting" {
                 rules.extend(probe_answers::select(hook));
             }
             rules
         };
-        // The copies for an address's former holder pass the output hook, untracked.
-        for (hook, without_connection) in [("prerouting", "invalid,untracked"), ("output", "invalid")] {
+        for hook in ENTRY_HOOKS {
             let mut rules = first_rules(hook);
             rules.push("ct status dnat goto opening".to_owned());
             // A connection is not translated if its endpoint is the frontend itself.
             rules.push(format!("{} goto opening", match_service_flow()));
-            rules.push(format!("ct state {without_connection} {ip} daddr @{POOL_ADDRESSES} goto no-connection"));
+            rules.extend(self.select_stray_packets(hook));
             table.chains.push(TableChain::base(hook, stages::SHARED, hook, rules));
         }
         let mut rules = first_rules("forward");
@@ -73,7 +89,17 @@ impl Layout {
         table.chains.push(TableChain::base("forward", stages::SHARED_FORWARD, "forward", rules));
     }
 
-    /// No data plane translates a packet without a connection, so the host would forward it back onto its network.
+    /// Returns the rules for the untranslated packets to pool addresses that no NAT chain has seen. The host would
+    /// forward them back onto its network.
+    fn select_stray_packets(&self, hook: &str) -> [String; 2] {
+        // The copies for an address's former holder pass the output hook, untracked.
+        let has_no_connection = if hook == "output" { "ct state invalid" } else { "ct state invalid,untracked" };
+        // Such a flow began before its address had rules.
+        let is_repeated = "ct state new ct status confirmed";
+        let ip = family_name(self.family);
+        [has_no_connection, is_repeated].map(|matches| format!("{matches} {ip} daddr @{POOL_ADDRESSES} goto stray"))
+    }
+
     fn add_pool_addresses(&self, table: &mut Table) {
         let declaration = if self.family == Family::V4 { "type ipv4_addr;" } else { "type ipv6_addr;" };
         table.sets.push(Set::new(POOL_ADDRESSES, declaration, &self.pool_addresses));
@@ -83,7 +109,7 @@ impl Layout {
             rules.push("icmpv6 type nd-neighbor-solicit accept".to_owned());
         }
         rules.push("drop".to_owned());
-        table.chains.push(TableChain::regular("no-connection", rules));
+        table.chains.push(TableChain::regular("stray", rules));
     }
 }
 

@@ -22,7 +22,7 @@ pub(crate) use layout::sample_table;
 
 use crate::kernel::KernelError;
 use crate::kernel::catalog::PROBES_TABLE;
-use crate::kernel::keeper::{self, Inventory, Status, Table, TableKeeper};
+use crate::kernel::keeper::{self, Inventory, Table, TableKeeper};
 use crate::kernel::linux::wire::parse_address;
 use crate::kernel::linux::{NftSocket, run};
 use crate::plan::Family;
@@ -83,7 +83,7 @@ impl SharedTable {
         families.entry(family).or_insert_with(|| self.new_family(family)).sync(&self.counters)
     }
 
-    /// Makes the tables drop the packets for these addresses that belong to no connection.
+    /// Makes the tables drop the packets for these addresses that no NAT chain can refuse.
     pub(crate) fn set_pool_addresses(&self, addresses: &BTreeSet<IpAddr>) {
         let mut families = self.families.locked();
         for family in Family::ALL {
@@ -102,8 +102,7 @@ impl SharedTable {
     /// Returns whether the table of a family has been needed, but cannot answer dry probes.
     pub(crate) fn fails_to_answer_probes(&self, family: Family) -> bool {
         let families = self.families.locked();
-        let Some(table) = families.get(&family).filter(|table| table.has_checked_probes) else { return false };
-        !table.layout.answers_probes || table.keeper.status() != Status::Installed
+        families.get(&family).is_some_and(|table| table.has_checked_probes && !table.layout.answers_probes)
     }
 
     fn new_family(&self, family: Family) -> FamilyTable {
@@ -124,11 +123,18 @@ impl FamilyTable {
         if !self.has_checked_probes {
             self.check_probes()?;
         }
-        if !self.sync_with_counters(counters)? {
-            // Failover must not depend on what the counters need from the kernel and from `nft`.
-            self.keeper.sync(Some(&self.layout.table(None)))?;
-            self.retry_counters_at.get_or_insert_with(|| Instant::now() + COUNTERS_RETRY_DELAY);
+        if self.sync_with_counters(counters)? {
+            return Ok(());
         }
+        // Failover must not depend on what the counters need from the kernel and from `nft`.
+        if let Err(error) = self.keeper.sync(Some(&self.layout.table(None))) {
+            // A host that has passed the check of the whole table fails only for a while, and keeps what it has.
+            if !self.layout.answers_probes && !matches!(error, KernelError::Run { .. }) {
+                self.keeper.sync(self.layout.pools_only().as_ref())?;
+            }
+            return Err(error);
+        }
+        self.retry_counters_at.get_or_insert_with(|| Instant::now() + COUNTERS_RETRY_DELAY);
         Ok(())
     }
 

@@ -1,8 +1,8 @@
 //! Plans the rules with which a node answers dry probes in place of an endpoint. Pure.
 //!
 //! A dry probe is translated like a client's SYN. If its endpoint is elsewhere, it then has to pass the node's routes
-//! and firewalls. If that is on this host, it is answered before the firewall, which may hold the application's own
-//! defences. The answer is a reset. Conntrack never confirms the probe's entry, so nothing remains of it.
+//! and firewalls. If that is on this host, it is answered after routing and before the firewall, which may hold the
+//! application's own defences. The answer is a reset. Conntrack never confirms the probe's entry, so nothing remains of it.
 //!
 //! The node's own probes have to pass its OUTPUT firewall, which comes after the shared chain. A NAT chain therefore notes
 //! that such a probe has passed, and drops it. Its sender repeats it at once, and the shared chain answers that copy.
@@ -37,7 +37,7 @@ pub(super) fn select(hook: &str) -> Vec<String> {
     rules
 }
 
-/// Adds the chains that [`select`] leads to. IPVS mode has no shared chains at those hooks, and gets its own.
+/// Adds the chains that [`select`] leads to, and a base chain at each hook that has no shared one.
 pub(super) fn add_to(table: &mut Table, family: Family, is_ipvs: bool) {
     table.chains.push(TableChain::regular("answer-probe", answer(family)));
     let has_dry_bits = format!("tcp sequence & {PROBE_KIND_MASK:#x} == {DRY_PROBE_BITS:#x}");
@@ -45,26 +45,23 @@ pub(super) fn add_to(table: &mut Table, family: Family, is_ipvs: bool) {
     let is_probe = format!("{is_dry} tcp ackseq 0 {}", match_service_flow());
     // The agent has read this answer from its packet socket. The firewall would log it as a blocked connection.
     let drop_answer = format!("{is_dry} tcp ackseq != 0 ct state new drop");
-
+    let answer_probe = format!("{is_probe} goto answer-probe");
+    let local = vec![drop_answer, answer_probe.clone()];
+    table.chains.push(TableChain::regular("probe-input", local.clone()));
+    table.chains.push(TableChain::base("input-probes", stages::PROBE_ARRIVAL, "input", select("input")));
     if is_ipvs {
-        for (stage, hook) in [(stages::IPVS_PROBE_ARRIVAL, "input"), (stages::IPVS_PROBE_DEPARTURE, "output")] {
-            let rules = vec![drop_answer.clone(), format!("{is_probe} goto answer-probe")];
-            table.chains.push(TableChain::regular(&format!("probe-{hook}"), rules));
-            table.chains.push(TableChain::base(&format!("{hook}-probes"), stage, hook, select(hook)));
-        }
+        table.chains.push(TableChain::regular("probe-output", local));
+        table.chains.push(TableChain::base("output-probes", stages::IPVS_PROBE_DEPARTURE, "output", select("output")));
         return;
     }
 
     table.sets.push(Set::dynamic(PASSED, "type inet_service; size 65536; flags dynamic,timeout; timeout 1s;"));
-    let arriving = vec![drop_answer, format!("{is_probe} fib daddr type local goto answer-probe")];
-    let forwarded = vec![format!("{is_probe} goto answer-probe")];
     let repeated = vec![format!("{is_probe} tcp sport @{PASSED} delete @{PASSED} {{ tcp sport }} goto answer-probe")];
     let leaving = vec![format!("tcp window {PROBE_WINDOW} {is_probe} goto probe-passed")];
     // Two rules, because a full set would end the first.
     let passed = vec![format!("update @{PASSED} {{ tcp sport }}"), "drop".to_owned()];
     table.chains.extend([
-        TableChain::regular("probe-prerouting", arriving),
-        TableChain::regular("probe-forward", forwarded),
+        TableChain::regular("probe-forward", vec![answer_probe]),
         TableChain::regular("probe-output", repeated),
         TableChain::regular("probe-passed", passed),
         TableChain::base("own-probes", stages::OWN_PROBES, "postrouting", leaving),

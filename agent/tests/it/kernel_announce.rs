@@ -11,7 +11,7 @@ use fairlead_proto::v1::{AddressAssignment, FailoverSupport, NodeDelta, ServiceI
 use lan::Lan;
 use std::collections::BTreeSet;
 use std::fmt::Debug;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 use tokio::sync::watch;
@@ -203,6 +203,10 @@ fn check_packet_path(lan: &Lan, mode: Mode) {
         }
     }
     let nodes = start_both(lan, mode);
+    if mode != Mode::Ipvs {
+        // The owner answers at once, and its rule against redirects may follow a moment later.
+        eventually("the table", true, || lan.run("n1", "nft list tables").contains("inet fairlead-pools"));
+    }
     for ip in BOTH {
         eventually("a remote endpoint", format!("n2 {}", host_address(ip, "1")), || lan.get("client", ip, 80));
         for host in ["client", "n1", "n2"] {
@@ -252,6 +256,28 @@ fn outside_client_reaches_service_with_iptables() {
 #[test]
 fn outside_client_reaches_service_with_ipvs() {
     guest_kernel::run_in_guest(900, || check_packet_path(&Lan::build("v"), Mode::Ipvs));
+}
+
+/// The kernel shows only a flow's first packet to NAT chains.
+#[test]
+fn flow_that_began_before_the_rules_is_no_longer_forwarded() {
+    let lan = Lan::build("sf");
+    lan.run("n1", "sysctl -w net.ipv4.ip_forward=1");
+    lan.run("n1", "sysctl -w net.ipv4.conf.all.send_redirects=0 net.ipv4.conf.eth0.send_redirects=0");
+    let translate = "chain in { type nat hook prerouting priority 0; }";
+    let count = "chain out { type filter hook postrouting priority 0; udp dport 7 ct state new counter; }";
+    lan.run("n1", &format!("nft table ip host {{ {translate}; {count}; }}"));
+    lan.run("client", &format!("ip route add {V4} via 192.0.2.1"));
+    let socket = lan.inside("client", || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap());
+    let is_forwarded = || {
+        let before = lan.run("n1", "nft list chain ip host out");
+        socket.send_to(b"echo", (V4, 7)).unwrap();
+        std::thread::sleep(Duration::from_millis(200));
+        lan.run("n1", "nft list chain ip host out") != before
+    };
+    eventually("without an agent", true, is_forwarded);
+    let _nodes = start_both(&lan, Mode::Nftables);
+    eventually("with an agent", false, is_forwarded);
 }
 
 #[test]

@@ -134,7 +134,7 @@ impl Node {
     }
 
     async fn wait_for_handshake_tables(&self) {
-        let has_rules = || self.run("node", "nft list ruleset").matches("goto opening").count() == 4;
+        let has_rules = || self.run("node", "nft list ruleset").matches("chain opening").count() == 2;
         assert_within("both handshake tables are installed", PATIENCE, has_rules).await;
     }
 }

@@ -245,6 +245,13 @@ async fn backends_see_no_probe_and_results_name_the_fault() {
     lan.run("n2", "nft delete table inet fault");
     cluster.until_states([State::Ok; 2]).await;
 
+    // A probe for the node's own endpoint has to get as far as a client's SYN, as past a reverse-path filter.
+    let late_drop = "type filter hook prerouting priority 10; ct status dnat ct direction original drop;";
+    lan.run("n1", &format!("nft table inet fault {{ chain in {{ {late_drop} }}; }}"));
+    cluster.expect(&[NODE_PORTS, BALANCED].concat(), PathOutcome::PathFailed, "connections time out").await;
+    lan.run("n1", "nft delete table inet fault");
+    cluster.until_states([State::Ok; 2]).await;
+
     drop_on_arrival(&lan, "n1", "arp daddr ip 192.0.2.200");
     cluster.expect(&BALANCED[..1], PathOutcome::PathFailed, "no host answers").await;
     repair(&lan, "n1");
