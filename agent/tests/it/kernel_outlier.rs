@@ -407,6 +407,20 @@ async fn reply_that_the_node_drops_is_no_answer() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn earlier_probe_tables_stay_until_the_shared_table_answers() {
+    let net = Arc::new(Net::build("o"));
+    for family in ["ip", "ip6"] {
+        sh(&format!("ip netns exec {} nft add table {family} fairlead-probes", net.name("node")));
+    }
+    let mut node = Node::start(net, Mode::Nftables).await;
+    node.program(web()).await;
+    let are_removed = || !node.run("node", "nft list tables").contains("fairlead-probes");
+    assert_within("the earlier tables are removed", PATIENCE, are_removed).await;
+    assert_eq!(node.run("node", "nft list ruleset").matches("chain answer-probe").count(), 2);
+    node.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn checks_actively_without_the_handshake_table() {
     let net = Arc::new(Net::build("o"));
     // No other process can replace a table with the `owner` flag. It goes away when nft reads the end of its input.
