@@ -139,7 +139,7 @@ impl Consensus {
                 leaderless = Duration::ZERO;
                 continue;
             }
-            // Raft names a dead leader until somebody has won a pre-vote.
+            // Raft still reports a dead leader until another member wins a pre-vote.
             let leader =
                 self.inner.leader.borrow().filter(|_| self.is_leader() || !self.inner.failover.is_leader_silent());
             match leader {
