@@ -209,13 +209,59 @@ pub(super) struct Counts {
     pub elements: BTreeMap<String, usize>,
 }
 
+/// The names of what the kernel has in a table.
+#[derive(Debug, Default)]
+pub(super) struct Names {
+    pub sets: Vec<String>,
+    pub base_chains: Vec<String>,
+    pub regular_chains: Vec<String>,
+}
+
+impl Names {
+    /// Returns whether all names can stand in a script. Another program may have added something with any name.
+    pub fn are_plain(&self) -> bool {
+        let is_plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-_".contains(&byte);
+        self.sets.iter().chain(&self.base_chains).chain(&self.regular_chains).all(|name| name.bytes().all(is_plain))
+    }
+}
+
 impl Table {
-    /// Returns the `nft` script that replaces whatever the kernel has. It is one transaction, so packets never see half
-    /// of it.
+    /// Returns the `nft` script that replaces whatever the kernel has, in one transaction.
     pub fn script(&self, id: TableId) -> String {
-        let mut script = id.removal_script() + &self.definition(id);
-        script.extend(self.sets.iter().map(|set| element_command("add", id, &set.name, set.elements().iter())));
-        script
+        id.removal_script() + &self.definition(id) + &self.element_commands(id)
+    }
+
+    /// Returns whether packets can be misjudged while [`Self::script`] runs. The kernel empties the maps of a deleted
+    /// table at once, but its rules keep running until it has worked through the whole transaction.
+    pub(super) fn has_maps(&self) -> bool {
+        self.sets.iter().any(|set| set.keyword == "map")
+    }
+
+    /// Returns a script that has the same result as [`Self::script`], but keeps the `existing` sets and chains that are
+    /// still wanted. The kernel rejects it if one of them is declared differently.
+    pub(super) fn script_in_place(&self, id: TableId, existing: &Names) -> String {
+        let mut script = format!("flush table {id}\n");
+        // Sets come first, because a map's elements refer to chains.
+        for name in &existing.sets {
+            script += &match self.sets.iter().find(|set| set.name == *name) {
+                Some(set) => format!("flush {} {id} {name}\n", set.keyword),
+                None => format!("delete set {id} {name}\n"),
+            };
+        }
+        let (base, regular): (Vec<_>, Vec<_>) = self.chains.iter().partition(|chain| chain.declaration.is_some());
+        for (existing, wanted) in [(&existing.base_chains, base), (&existing.regular_chains, regular)] {
+            let wanted: BTreeSet<&String> = wanted.iter().map(|chain| &chain.name).collect();
+            let unwanted = existing.iter().filter(|name| !wanted.contains(name));
+            script.extend(unwanted.map(|name| format!("delete chain {id} {name}\n")));
+        }
+        script += &self.definition(id);
+        // Another program may have changed the policy.
+        script.extend(self.base_chains().map(|name| format!("add chain {id} {name} {{ policy accept; }}\n")));
+        script + &self.element_commands(id)
+    }
+
+    fn element_commands(&self, id: TableId) -> String {
+        self.sets.iter().map(|set| element_command("add", id, &set.name, set.elements().iter())).collect()
     }
 
     /// Returns the script that a keeper runs to turn `installed` into this table.

@@ -143,7 +143,7 @@ impl TableKeeper {
         }
         self.forget();
         self.inventory.want_table(self.id);
-        nft(&wanted.script(self.id))?;
+        self.write(wanted)?;
         self.replaced_at = Some(Instant::now());
         let (content, baseline) = (wanted.clone(), Baseline::default());
         let table = Arc::new(InstalledTable { id: self.id, content, baseline, has_unread_writes: true });
@@ -151,6 +151,21 @@ impl TableKeeper {
         self.state = State::Installed { table, intact_at: None, count_elements_at: Instant::now() };
         self.check();
         Ok(())
+    }
+
+    /// Writes the whole table, whatever the kernel has.
+    fn write(&mut self, wanted: &Table) -> Result<(), KernelError> {
+        if wanted.has_maps()
+            && let Ok(existing) = self.reader.names(self.id)
+            && !existing.base_chains.is_empty()
+            && existing.are_plain()
+        {
+            match nft(&wanted.script_in_place(self.id, &existing)) {
+                Ok(()) => return Ok(()),
+                Err(error) => tracing::debug!(%error, table = %self.id, "cannot rewrite the table; replacing it"),
+            }
+        }
+        nft(&wanted.script(self.id))
     }
 
     /// Changes a part of the installed table. Returns `false` if it must be synced instead.

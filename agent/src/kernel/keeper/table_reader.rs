@@ -2,7 +2,7 @@
 //! so checks are cheap and a host that needs no table needs no `nft`.
 
 use super::baseline::{Hashes, Part};
-use super::table::{Counts, Table, TableFamily, TableId};
+use super::table::{Counts, Names, Table, TableFamily, TableId};
 use crate::kernel::catalog;
 use crate::kernel::linux::wire::{NetlinkSocket, Request, attributes, find_attribute, parse_string, put_string};
 use crate::kernel::linux::{ExpiringElement, parse_expiring};
@@ -17,12 +17,13 @@ const NFNL_SUBSYS_NFTABLES: u16 = 10 << 8;
 const NFT_MSG_GETTABLE: u16 = NFNL_SUBSYS_NFTABLES | 1;
 const NFT_MSG_GETCHAIN: u16 = NFNL_SUBSYS_NFTABLES | 4;
 const NFT_MSG_GETRULE: u16 = NFNL_SUBSYS_NFTABLES | 7;
+const NFT_MSG_GETSET: u16 = NFNL_SUBSYS_NFTABLES | 10;
 const NFT_MSG_GETSETELEM: u16 = NFNL_SUBSYS_NFTABLES | 13;
 const NFT_MSG_GETGEN: u16 = NFNL_SUBSYS_NFTABLES | 16;
 
 /// Size of `struct nfgenmsg`, which precedes the attributes. Its first byte is the family.
 const HEADER_BYTES: usize = 4;
-/// Messages about tables, rules and elements all name the table in their first attribute.
+/// Messages about tables, chains, rules, sets and elements all name the table in their first attribute.
 const NFTA_TABLE_NAME: u16 = 1;
 const NFTA_TABLE_FLAGS: u16 = 2;
 const NFTA_TABLE_HANDLE: u16 = 4;
@@ -34,6 +35,7 @@ const NFTA_RULE_CHAIN: u16 = 2;
 const NFTA_RULE_HANDLE: u16 = 3;
 const NFTA_RULE_EXPRESSIONS: u16 = 4;
 const NFTA_DATA_VALUE: u16 = 1;
+const NFTA_SET_NAME: u16 = 2;
 const NFTA_SET_ELEM_LIST_SET: u16 = 2;
 const NFTA_SET_ELEM_LIST_ELEMENTS: u16 = 3;
 const NFTA_SET_ELEM_KEY: u16 = 1;
@@ -126,6 +128,25 @@ impl TableReader {
             hashes.extend([(Part::Elements(set.to_owned()), elements), (Part::RangeEnds(set.to_owned()), ends)]);
         }
         Ok(Some((counts, hashes)))
+    }
+
+    /// Returns the names of a table's chains and named sets.
+    pub(super) fn names(&mut self, id: TableId) -> io::Result<Names> {
+        let mut names = Names::default();
+        for chain in self.dump(NFT_MSG_GETCHAIN, &selector(id))?.iter().map(|body| fields(body)) {
+            // The kernel lists the chains of the whole family.
+            if parse_string(find_attribute(chain, NFTA_TABLE_NAME)) != id.name {
+                continue;
+            }
+            let is_regular = find_attribute(chain, NFTA_CHAIN_HOOK).is_empty();
+            let list = if is_regular { &mut names.regular_chains } else { &mut names.base_chains };
+            list.push(parse_string(find_attribute(chain, NFTA_CHAIN_NAME)));
+        }
+        let sets = self.dump(NFT_MSG_GETSET, &selector(id))?;
+        let sets = sets.iter().map(|body| parse_string(find_attribute(fields(body), NFTA_SET_NAME)));
+        // An anonymous set is deleted with its rule.
+        names.sets = sets.filter(|name| !name.starts_with("__")).collect();
+        Ok(names)
     }
 
     /// Returns a hash for each rule of each chain.

@@ -4,6 +4,7 @@ use super::*;
 use crate::kernel::catalog::{BRIDGES_TABLE, HANDOFF_CHAIN, HANDOFF_CHAINS, PODS_TABLE};
 use crate::kernel::linux::run;
 use fairlead_testkit::namespace::{Namespaces, run_line};
+use std::collections::BTreeSet;
 
 const NONE: [&str; 0] = [];
 
@@ -83,6 +84,71 @@ fn table_drift_is_reported_and_repaired() {
         keeper.sync(None).unwrap();
         assert_eq!(sh("nft list ruleset"), "");
         assert_eq!(inventory.differences(), NONE);
+    });
+}
+
+/// A table that drops every outgoing packet unless its map accepts it.
+fn table_with_map(other_chains: usize) -> Table {
+    let rules = vec!["ip daddr vmap @allowed".to_owned(), "drop".to_owned()];
+    let mut chains = vec![
+        TableChain::base("output", crate::packet_path::stages::POOL_ARP, "output", rules),
+        TableChain::regular("allow", vec!["meta l4proto { tcp, udp } add @seen { ip saddr } accept".to_owned()]),
+    ];
+    chains.extend((0..other_chains).map(|n| TableChain::regular(&format!("other-{n}"), vec!["accept".to_owned()])));
+    let allowed = Set::verdict_map("allowed", "ipv4_addr", vec!["127.0.0.1 : goto allow".to_owned()]);
+    Table { sets: vec![allowed, Set::dynamic("seen", "type ipv4_addr; flags dynamic;")], chains }
+}
+
+#[test]
+fn rewriting_a_table_with_a_map_drops_no_packet() {
+    on_new_host(|| {
+        sh("ip link set lo up");
+        let mut keeper = TableKeeper::new(&Inventory::default(), TableFamily::Inet, PODS_TABLE);
+        // The longer the transaction, the longer a deleted table's rules would run with an empty map.
+        keeper.sync(Some(&table_with_map(500))).unwrap();
+        let socket = std::net::UdpSocket::bind("127.0.0.1:0").unwrap();
+        std::thread::scope(|scope| {
+            let writer = scope.spawn(|| {
+                for chains in 501..511 {
+                    keeper.sync(Some(&table_with_map(chains))).unwrap();
+                }
+            });
+            while !writer.is_finished() {
+                socket.send_to(b"", socket.local_addr().unwrap()).expect("the rules should accept the packet");
+            }
+        });
+    });
+}
+
+#[test]
+fn rewriting_a_table_with_a_map_leaves_nothing_of_the_earlier_one() {
+    on_new_host(|| {
+        let mut keeper = TableKeeper::new(&Inventory::default(), TableFamily::Inet, PODS_TABLE);
+        let wanted = table_with_map(0);
+        keeper.sync(Some(&wanted)).unwrap();
+        let sorted_rules = || sh("nft list ruleset").lines().map(str::to_owned).collect::<BTreeSet<_>>();
+        let installed = sorted_rules();
+        let handle = || TableReader::default().own_tables().unwrap()[0].1;
+        for (damage, is_kept) in [
+            ("add chain TABLE other\nadd element TABLE allowed { 10.0.0.1 : goto other }", true),
+            ("add chain TABLE input { type filter hook input priority 0; }", true),
+            ("add set TABLE other { type mark; }", true),
+            ("add element TABLE seen { 10.0.0.1 }", true),
+            ("add chain TABLE output { policy drop; }", true),
+            ("flush ruleset\ntable TABLE { chain allow { type filter hook input priority 0; }; }", true),
+            ("flush ruleset\ntable TABLE { chain output { type filter hook output priority 1; }; }", false),
+            ("add chain TABLE with.dot", false),
+        ] {
+            nft(&damage.replace("TABLE", "inet fairlead-pods"));
+            let earlier_handle = handle();
+            keeper.forget();
+            keeper.sync(Some(&wanted)).unwrap();
+            assert_eq!(sorted_rules(), installed, "{damage}");
+            assert_eq!(handle() == earlier_handle, is_kept, "{damage}");
+        }
+        nft("add table inet fairlead-pods { flags dormant; }");
+        keeper.sync(Some(&wanted)).unwrap();
+        assert_eq!(sorted_rules(), installed);
     });
 }
 
