@@ -162,14 +162,12 @@ impl ChainNames {
     }
 
     /// Returns the `KUBE-EXT-RANGE…` chain, which has the entries of `shared_chain` for one range of destinations.
-    ///
-    /// Earlier releases take that name for one of their own, so they remove the chain after a downgrade.
     pub(crate) fn range(&self, shared_chain: &str, range: &str) -> String {
-        const LABEL: &str = "RANGE";
-        let mut name = self.hashed("EXT", &[shared_chain, range]);
-        let hash_start = name.len() - HASH_CHARS;
-        name.replace_range(hash_start..hash_start + LABEL.len(), LABEL);
-        name
+        self.labelled("EXT", "RANGE", &[shared_chain, range])
+    }
+    /// Returns a chain such as `KUBE-FW-NEWINPUT…`, which has the rules for the new connections in a built-in chain.
+    pub(crate) fn new_connections(&self, built_in: &str) -> String {
+        self.labelled("FW", &format!("NEW{built_in}"), &[built_in])
     }
 
     /// Returns `true` if `chain` is a name that this type generates, other than the canary.
@@ -188,6 +186,15 @@ impl ChainNames {
 
     fn fixed(&self, name: &str) -> String {
         format!("{}-{name}", self.prefix)
+    }
+
+    /// Returns a name whose hash starts with `label`. Earlier releases take it for one of their own, so they remove the
+    /// chain after a downgrade.
+    fn labelled(&self, kind: &str, label: &str, parts: &[&str]) -> String {
+        let mut name = self.hashed(kind, parts);
+        let hash_start = name.len() - HASH_CHARS;
+        name.replace_range(hash_start..hash_start + label.len(), label);
+        name
     }
 
     fn hashed(&self, kind: &str, parts: &[&str]) -> String {

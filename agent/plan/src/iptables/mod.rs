@@ -198,6 +198,11 @@ impl fmt::Display for FamilyTable {
     }
 }
 
+/// The built-in chains of the `filter` table.
+const FILTER_CHAINS: [&str; 3] = ["INPUT", "FORWARD", "OUTPUT"];
+/// The comment of every jump to `KUBE-SERVICES`.
+const PORTALS: &str = "kubernetes service portals";
+
 /// Returns the chains whose rules do not depend on any Service.
 #[must_use]
 pub fn fixed_chains(family_table: FamilyTable, facts: &NodeFacts) -> BTreeMap<String, Vec<Rule>> {
@@ -218,7 +223,12 @@ pub fn fixed_chains(family_table: FamilyTable, facts: &NodeFacts) -> BTreeMap<St
             let tcp = Rule { protocol: Some(Protocol::Tcp), ..Rule::default() };
             let reject = vec![tcp.with_target(Target::Reset), Rule::default().with_target(Target::Reject)];
             let forward = facts.host.transit_guard(family_table.family).map(transit_guard_rules).unwrap_or_default();
-            BTreeMap::from([(names.forward(), forward), (names.reject(), reject)])
+            let mut chains = BTreeMap::from([(names.forward(), forward), (names.reject(), reject)]);
+            for built_in in FILTER_CHAINS {
+                let rules = new_connection_rules(built_in, family_table.family, facts);
+                chains.insert(names.new_connections(built_in), rules);
+            }
+            chains
         }
     }
 }
@@ -279,47 +289,48 @@ fn transit_guard_rules(guard: &TransitGuard) -> Vec<Rule> {
     allowed.map(|rule| rule.with_target(Target::Return)).chain(drop_rules).collect()
 }
 
+/// Returns the jumps that kube-proxy has in a built-in chain of the `filter` table. Each of those tests whether the
+/// connection is new, and every packet of the host would pay for that in turn.
+fn new_connection_rules(built_in: &str, family: Family, facts: &NodeFacts) -> Vec<Rule> {
+    let names = &facts.names;
+    let sees_cluster_ips = built_in != "INPUT";
+    let mut rules = vec![Rule::commented("kubernetes load balancer firewall").jump(&names.firewall())];
+    if sees_cluster_ips {
+        rules.push(Rule::commented(PORTALS).jump(&names.services()));
+    }
+    rules.push(Rule::commented("kubernetes externally-visible service portals").jump(&names.external_services()));
+    if sees_cluster_ips {
+        // These catch whatever the Services' own rules have left, so they come last.
+        for net in facts.service_cidrs.iter().filter(|net| Family::from_ip(net.addr()) == family) {
+            let destination = Some(NetMatch { negated: false, net: *net });
+            rules.push(Rule { destination, ..Rule::commented("kubernetes cluster IPs") }.jump(&names.cluster_ips()));
+        }
+    }
+    rules
+}
+
 /// Returns the jumps from built-in chains to Fairlead's, in insertion order. Each is inserted at the head of its chain,
 /// so the last one is evaluated first.
 #[must_use]
 pub fn builtin_jumps(family_table: FamilyTable, facts: &NodeFacts) -> Vec<(&'static str, Rule)> {
     let names = &facts.names;
     let jump = |text: &str, chain: String| Rule::commented(text).jump(&chain);
-    let jump_if_new = |text: &str, chain: String| Rule {
-        states: Some(ConntrackStates { new: true, ..ConntrackStates::default() }),
-        ..jump(text, chain)
-    };
-    let portals = "kubernetes service portals";
-    let external = "kubernetes externally-visible service portals";
-    let firewall = "kubernetes load balancer firewall";
-    let in_range = |net: &IpNet| Rule {
-        destination: Some(NetMatch { negated: false, net: *net }),
-        ..jump_if_new("kubernetes cluster IPs", names.cluster_ips())
-    };
-    let ranges = facts.service_cidrs.iter().filter(|net| Family::from_ip(net.addr()) == family_table.family);
-    let ranges = ranges.flat_map(|net| [("FORWARD", in_range(net)), ("OUTPUT", in_range(net))]);
-    let fixed_jumps = match family_table.table {
-        Table::Filter => vec![
-            ("INPUT", jump_if_new(external, names.external_services())),
-            ("OUTPUT", jump_if_new(external, names.external_services())),
-            ("FORWARD", jump_if_new(external, names.external_services())),
-            ("INPUT", jump("kubernetes health check service ports", names.node_ports())),
-            ("FORWARD", jump_if_new(portals, names.services())),
-            ("OUTPUT", jump_if_new(portals, names.services())),
-            ("FORWARD", jump("kubernetes forwarding rules", names.forward())),
-            ("INPUT", jump_if_new(firewall, names.firewall())),
-            ("OUTPUT", jump_if_new(firewall, names.firewall())),
-            ("FORWARD", jump_if_new(firewall, names.firewall())),
-        ],
+    match family_table.table {
+        Table::Filter => {
+            let mut jumps = vec![
+                ("INPUT", jump("kubernetes health check service ports", names.node_ports())),
+                ("FORWARD", jump("kubernetes forwarding rules", names.forward())),
+            ];
+            let states = Some(ConntrackStates { new: true, ..ConntrackStates::default() });
+            for built_in in FILTER_CHAINS {
+                jumps.push((built_in, Rule { states, ..Rule::default() }.jump(&names.new_connections(built_in))));
+            }
+            jumps
+        }
         Table::Nat => vec![
-            ("OUTPUT", jump(portals, names.services())),
-            ("PREROUTING", jump(portals, names.services())),
+            ("OUTPUT", jump(PORTALS, names.services())),
+            ("PREROUTING", jump(PORTALS, names.services())),
             ("POSTROUTING", jump("kubernetes postrouting rules", names.postrouting())),
         ],
-    };
-    match family_table.table {
-        // The catch-all jumps for the Service ranges are inserted first, so that they run after the per-Service rules.
-        Table::Filter => ranges.chain(fixed_jumps).collect(),
-        Table::Nat => fixed_jumps,
     }
 }
