@@ -5,7 +5,7 @@ use crate::kernel::catalog::PROBES_CHAINS;
 use crate::kernel::keeper::{self, ChainKeeper, Inventory, Schedule, Status};
 use crate::plan::Family;
 use crate::shared_table::{SharedTable, probe_answers};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -15,11 +15,20 @@ const SCHEDULE: Schedule = Schedule { check_interval: Duration::from_secs(2), re
 /// Runs for ever, in the calling thread's network namespace.
 pub(super) async fn maintain(shared_table: SharedTable, interfaces: watch::Receiver<Interfaces>, inventory: Inventory) {
     let mut keepers = BTreeMap::new();
+    let mut cleaned = BTreeSet::new();
     let mut has_warned = false;
     let sync = move |()| {
         let bridges = interfaces.borrow().bridges();
         let mut status = Status::Installed;
-        for family in Family::ALL.into_iter().filter(|family| shared_table.fails_to_answer_probes(*family)) {
+        for family in Family::ALL {
+            let Some(is_answered) = shared_table.answers_probes(family) else { continue };
+            if is_answered {
+                if cleaned.insert(family) {
+                    // An earlier run may have needed the chain. It does no harm, so an error can wait for the next start.
+                    let _ = keeper::remove_chains_except(&PROBES_CHAINS, |table| table.family != family);
+                }
+                continue;
+            }
             let new_keeper = || ChainKeeper::new(&inventory, &PROBES_CHAINS, keeper::default_iptables(family));
             let chain = probe_answers::iptables_chain(family, &bridges);
             let Err(error) = keepers.entry(family).or_insert_with(new_keeper).sync(&[chain]) else { continue };

@@ -99,10 +99,11 @@ impl SharedTable {
         }
     }
 
-    /// Returns whether the table of a family has been needed, but cannot answer dry probes.
-    pub(crate) fn fails_to_answer_probes(&self, family: Family) -> bool {
+    /// Returns whether the table of a family can answer dry probes, or `None` before it has been needed.
+    pub(crate) fn answers_probes(&self, family: Family) -> Option<bool> {
         let families = self.families.locked();
-        families.get(&family).is_some_and(|table| table.has_checked_probes && !table.layout.answers_probes)
+        let table = families.get(&family)?;
+        table.has_checked_probes.then_some(table.layout.answers_probes)
     }
 
     fn new_family(&self, family: Family) -> FamilyTable {
