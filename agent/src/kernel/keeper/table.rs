@@ -97,6 +97,10 @@ impl Set {
         Self { name: name.to_owned(), keyword: "set", declaration: declaration.to_owned(), elements: None }
     }
 
+    fn is_map(&self) -> bool {
+        self.keyword == "map"
+    }
+
     fn elements(&self) -> &BTreeSet<String> {
         static NONE: BTreeSet<String> = BTreeSet::new();
         self.elements.as_ref().unwrap_or(&NONE)
@@ -234,19 +238,19 @@ impl Table {
     /// Returns whether packets can be misjudged while [`Self::script`] runs. The kernel empties the maps of a deleted
     /// table at once, but its rules keep running until it has worked through the whole transaction.
     pub(super) fn has_maps(&self) -> bool {
-        self.sets.iter().any(|set| set.keyword == "map")
+        self.sets.iter().any(Set::is_map)
     }
 
-    /// Returns a script that has the same result as [`Self::script`], but keeps the `existing` sets and chains that are
+    /// Returns a script that has the same result as [`Self::script`], but keeps the `existing` maps and chains that are
     /// still wanted. The kernel rejects it if one of them is declared differently.
     pub(super) fn script_in_place(&self, id: TableId, existing: &Names) -> String {
         let mut script = format!("flush table {id}\n");
         // Sets come first, because a map's elements refer to chains.
         for name in &existing.sets {
-            script += &match self.sets.iter().find(|set| set.name == *name) {
-                Some(set) => format!("flush {} {id} {name}\n", set.keyword),
-                None => format!("delete set {id} {name}\n"),
-            };
+            // A set is made afresh, because older kernels miss elements while a set of ranges is being refilled.
+            let is_wanted_map = self.sets.iter().any(|set| set.name == *name && set.is_map());
+            let command = if is_wanted_map { "flush map" } else { "delete set" };
+            script += &format!("{command} {id} {name}\n");
         }
         let (base, regular): (Vec<_>, Vec<_>) = self.chains.iter().partition(|chain| chain.declaration.is_some());
         for (existing, wanted) in [(&existing.base_chains, base), (&existing.regular_chains, regular)] {
