@@ -435,6 +435,17 @@ impl crate::transport::connection_limit::ConnectionLimit {
 }
 
 #[doc(hidden)]
+impl crate::transport::listener::HttpListener {
+    pub fn revocable(
+        listener: crate::transport::listener::ListenSocket,
+        security: crate::transport::listener::Security,
+        revocations: Option<crate::pki::revocation::RevocationList>,
+    ) -> std::io::Result<Self> {
+        Self::for_port(listener, security, revocations, crate::runtime::open_files::Port::Rest)
+    }
+}
+
+#[doc(hidden)]
 impl crate::storage::log_size::LogSize {
     pub fn surplus(&self, max_bytes: u64) -> Option<u64> {
         Self::purge_target(self, max_bytes)

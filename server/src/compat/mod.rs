@@ -371,9 +371,8 @@ pub mod pki {
     }
 
     pub mod listener {
-        pub use crate::transport::listener::{
-            Caller, Connection, HttpListener, ListenSocket as Port, Security, connections,
-        };
+        pub use crate::compat::transport::listener::connections;
+        pub use crate::transport::listener::{Caller, Connection, HttpListener, ListenSocket as Port, Security};
     }
 }
 
@@ -487,6 +486,27 @@ pub mod traced {
 
 pub mod tracer {
     pub use crate::transport::trace_layer::{TraceLayer as Tracer, TraceService as Spanned};
+}
+
+pub mod transport {
+
+    pub mod listener {
+        use crate::pki::revocation::RevocationList;
+        use crate::runtime::open_files::Port;
+        use crate::transport::listener::{Connection, ListenSocket, Security, port_connections};
+        use tokio_stream::wrappers::ReceiverStream;
+
+        pub fn connections(listener: ListenSocket, security: Security) -> ReceiverStream<Connection> {
+            revocable_connections(listener, security, None)
+        }
+        pub fn revocable_connections(
+            listener: ListenSocket,
+            security: Security,
+            revocations: Option<RevocationList>,
+        ) -> ReceiverStream<Connection> {
+            port_connections(listener, security, revocations, Port::Grpc)
+        }
+    }
 }
 
 pub mod upkeep {

@@ -48,7 +48,7 @@ use crate::sync::service::NodeSyncService;
 use crate::sync::session::Sessions;
 use crate::sync::suspicions;
 use crate::transport::grpc;
-use crate::transport::listener::revocable_connections;
+use crate::transport::listener::port_connections;
 use crate::transport::trace_layer::TraceLayer;
 use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::lock::MutexExt as _;
@@ -159,7 +159,7 @@ async fn serve(
     let guard = Guard::new(consensus.clone(), tls_context.audit.clone());
     let routes = TraceLayer { begins: true }.layer(AuditLayer(tls_context.audit.clone()).layer(guard.layer(routes)));
     let revocations = tls_context.certificates.as_ref().map(|certificates| certificates.load_revocations(&consensus));
-    let clients = revocable_connections(listeners.grpc, tls_context.security(), revocations);
+    let clients = port_connections(listeners.grpc, tls_context.security(), revocations, Port::Grpc);
     tasks.spawn_infallible(
         "grpc",
         grpc::run_server(clients, routes, grpc::Limits::CLIENTS.within(Port::Grpc), serving.clone()),

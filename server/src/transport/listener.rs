@@ -28,6 +28,10 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use tokio_stream::wrappers::ReceiverStream;
 
+#[cfg(not(without_compat))]
+#[doc(hidden)]
+pub use crate::compat::transport::listener::*;
+
 /// Timeout for a TLS handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of concurrent handshakes.
@@ -125,23 +129,15 @@ impl ListenSocket {
     }
 }
 
-/// Spawns an accept loop and returns the stream of established connections.
+/// Accepts connections for a test, as the gRPC port does without a revocation list.
+#[cfg(test)]
 #[must_use]
 pub fn connections(listener: ListenSocket, security: Security) -> ReceiverStream<Connection> {
-    revocable_connections(listener, security, None)
+    port_connections(listener, security, None, Port::Grpc)
 }
 
-/// Like [`connections`], but a connection fails once `revocations` contains its client certificate.
-#[must_use]
-pub fn revocable_connections(
-    listener: ListenSocket,
-    security: Security,
-    revocations: Option<RevocationList>,
-) -> ReceiverStream<Connection> {
-    port_connections(listener, security, revocations, Port::Grpc)
-}
-
-/// Like [`revocable_connections`], within the share of open files that `port` has.
+/// Spawns an accept loop and returns the stream of established connections, within the share of open files that `port`
+/// has. A connection fails once `revocations` contains its client certificate.
 pub(crate) fn port_connections(
     listener: ListenSocket,
     security: Security,
@@ -330,22 +326,11 @@ impl HttpListener {
     /// # Errors
     /// Fails if the listener's local address is unavailable.
     pub fn new(listener: ListenSocket, security: Security) -> io::Result<Self> {
-        Self::revocable(listener, security, None)
+        Self::for_port(listener, security, None, Port::Rest)
     }
 
-    /// Like [`Self::new`], but a connection fails once `revocations` contains its client certificate.
-    ///
-    /// # Errors
-    /// Fails if the listener's local address is unavailable.
-    pub fn revocable(
-        listener: ListenSocket,
-        security: Security,
-        revocations: Option<RevocationList>,
-    ) -> io::Result<Self> {
-        Self::for_port(listener, security, revocations, Port::Rest)
-    }
-
-    /// Like [`Self::revocable`], within the share of open files that `port` has.
+    /// Like [`Self::new`], within the share of open files that `port` has. A connection fails once `revocations`
+    /// contains its client certificate.
     pub(crate) fn for_port(
         listener: ListenSocket,
         security: Security,
