@@ -238,15 +238,10 @@ impl StoredPage {
     }
 }
 
-/// Returns one page as a gRPC response.
+/// Returns the page that a gRPC request asks for, without decoding the objects.
 ///
 /// # Errors
 /// See [`ListError`].
-pub fn list(snapshot: &Snapshot, request: &ListRequest, since: u64) -> Result<ListResponse, ListError> {
-    stored_list(snapshot, request, since).map(StoredPage::into_response)
-}
-
-/// Like [`list`], without decoding the objects.
 pub(crate) fn stored_list(snapshot: &Snapshot, request: &ListRequest, since: u64) -> Result<StoredPage, ListError> {
     let selectors = (request.label_selector.as_str(), request.field_selector.as_str());
     let selection = Selection { since, ..Selection::parse(request.kind(), &request.namespace, selectors)? };

@@ -66,6 +66,13 @@ pub mod api {
             ListError as Unlisted, ListPage as Listed, PageRequest as Page, check_selector_lengths as bounded,
             inconsistent_token as inconsistent, token_revision as begun_at,
         };
+        pub fn list(
+            snapshot: &crate::machine::Snapshot,
+            request: &fairlead_proto::v1::ListRequest,
+            since: u64,
+        ) -> Result<fairlead_proto::v1::ListResponse, crate::api::list::ListError> {
+            crate::api::list::stored_list(snapshot, request, since).map(crate::api::list::StoredPage::into_response)
+        }
     }
 
     pub mod maintenance {
@@ -312,6 +319,22 @@ pub mod kube {
     }
 }
 
+pub mod maintenance {
+
+    pub mod backups {
+        use crate::maintenance::backups::{Options, Schedule, run_with};
+        use crate::raft::Consensus;
+        use crate::runtime::alarms::Alarms;
+        use std::sync::Arc;
+        use tokio::sync::watch;
+        use tokio_util::sync::CancellationToken;
+
+        pub async fn run(consensus: Consensus, schedule: Schedule, alarms: Arc<Alarms>, cancel: CancellationToken) {
+            run_with(consensus, schedule, Options::default(), alarms, watch::Sender::default(), cancel).await;
+        }
+    }
+}
+
 pub mod metrics {
     pub fn sample(
         (consensus, nodes): (&crate::raft::Consensus, &crate::cluster::Nodes),
@@ -512,7 +535,8 @@ pub mod transport {
 pub mod upkeep {
 
     pub mod backups {
-        pub use crate::maintenance::backups::{Schedule, run};
+        pub use crate::compat::maintenance::backups::run;
+        pub use crate::maintenance::backups::Schedule;
     }
 
     pub mod space {

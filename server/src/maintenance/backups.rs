@@ -20,6 +20,10 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+#[cfg(not(without_compat))]
+#[doc(hidden)]
+pub use crate::compat::maintenance::backups::*;
+
 const SUFFIX: &str = ".snapshot";
 /// Follows [`SUFFIX`] in the name of an encrypted backup.
 const ENCRYPTED_SUFFIX: &str = ".age";
@@ -112,12 +116,8 @@ fn backups_to_prune(backups: Vec<BackupFile>, keep: usize, now: jiff::Timestamp)
     backups
 }
 
-/// Writes unencrypted backups on schedule until cancelled, and raises the `backup` alarm while they fail or hang.
-pub async fn run(consensus: Consensus, schedule: Schedule, alarms: Arc<Alarms>, cancel: CancellationToken) {
-    run_with(consensus, schedule, Options::default(), alarms, watch::Sender::default(), cancel).await;
-}
-
-/// Like [`run`], with further `options`, and keeps `status` up to date.
+/// Writes backups on schedule until cancelled, and raises the `backup` alarm while they fail or hang. Keeps `status` up
+/// to date.
 pub(crate) async fn run_with(
     consensus: Consensus,
     schedule: Schedule,

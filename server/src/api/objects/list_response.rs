@@ -82,7 +82,7 @@ impl http_body::Body for ListBody {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::api::list::{list, stored_list};
+    use crate::api::list::stored_list;
     use crate::machine::fixtures::{World, service};
     use fairlead_proto::v1::{Kind, ListRequest};
     use http_body_util::BodyExt as _;
@@ -103,7 +103,8 @@ mod tests {
             let (prefix, message) = bytes.split_at(5);
             assert_eq!(announced, bytes.len() as u64);
             assert_eq!(prefix[1..], u32::try_from(message.len()).unwrap().to_be_bytes());
-            assert_eq!(ListResponse::decode(message).unwrap(), list(&world.snapshot, &request, 0).unwrap());
+            let expected = stored_list(&world.snapshot, &request, 0).unwrap().into_response();
+            assert_eq!(ListResponse::decode(message).unwrap(), expected);
         }
     }
 }
