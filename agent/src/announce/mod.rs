@@ -63,6 +63,10 @@ use watched::{AddressChannels, AddressTest};
 #[cfg(test)]
 pub(crate) use filter_rules::all_tables;
 
+#[cfg(not(without_compat))]
+#[doc(hidden)]
+pub use crate::compat::announce::*;
+
 /// What the announcer needs from the rest of the agent.
 pub struct Context {
     /// The name of this node.
@@ -105,23 +109,10 @@ pub(crate) struct Options {
     pub(crate) shared_table: SharedTable,
 }
 
-/// Starts the announcer. Returns a receiver of what this node supports, with everything but `host_checks` filled in.
+/// Starts the announcer. Returns a receiver of what this node supports, with everything but `host_checks` filled in,
+/// and the channels for the path probes.
 ///
 /// Blocks briefly, because a first report without interfaces would move this node's addresses away.
-pub fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) -> watch::Receiver<FailoverSupport> {
-    let options = Options {
-        conditions: Reporter::default(),
-        client_failures: watch::Sender::default().subscribe(),
-        failing_locally: watch::Sender::default().subscribe(),
-        hook: watch::Sender::default().subscribe(),
-        packets_per_second: DEFAULT_PACKETS_PER_SECOND,
-        inventory: Inventory::default(),
-        shared_table: SharedTable::standalone(context.mode),
-    };
-    start_with(context, options, tasks, cancel).0
-}
-
-/// Like [`start`], and also returns the channels for the path probes.
 pub(crate) fn start_with(
     context: Context,
     options: Options,

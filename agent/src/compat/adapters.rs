@@ -3,7 +3,10 @@
 use crate::diagnostics::connectivity::plan::Attempt;
 use crate::diagnostics::inspect::Inspect;
 use crate::kernel::KernelError;
+use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::{Ipvs, RouteSocket, in_namespace, sysctl};
+use crate::shared_table::SharedTable;
+use crate::traffic::CounterTables;
 use crate::view::shared::SharedView;
 use crate::workload::container::{self, Container};
 use crate::workload::desired::{self, DesiredPods, SourceStates, Workload};
@@ -98,6 +101,13 @@ impl Ipvs {
         let read = in_namespace(self.namespace.as_deref(), || RouteSocket::open()?.read())?;
         let network = read.map_err(|source| KernelError::Netlink { what: "listing addresses".to_owned(), source })?;
         Ok(network.addresses.iter().map(|address| address.net.addr()).collect())
+    }
+}
+
+impl SharedTable {
+    /// Returns the table for a feature that is started without the others.
+    pub(super) fn standalone(mode: &str) -> Self {
+        Self::new(mode, Inventory::default(), CounterTables::default())
     }
 }
 

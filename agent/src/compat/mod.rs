@@ -8,6 +8,30 @@ pub(crate) mod adapters;
 mod methods;
 mod view;
 
+pub mod announce {
+    use crate::announce::{Context, DEFAULT_PACKETS_PER_SECOND, Options, start_with};
+    use crate::host::conditions::Reporter;
+    use crate::kernel::keeper::Inventory;
+    use crate::shared_table::SharedTable;
+    use fairlead_proto::tasks::Tasks;
+    use fairlead_proto::v1::FailoverSupport;
+    use tokio::sync::watch;
+    use tokio_util::sync::CancellationToken;
+
+    pub fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) -> watch::Receiver<FailoverSupport> {
+        let options = Options {
+            conditions: Reporter::default(),
+            client_failures: watch::Sender::default().subscribe(),
+            failing_locally: watch::Sender::default().subscribe(),
+            hook: watch::Sender::default().subscribe(),
+            packets_per_second: DEFAULT_PACKETS_PER_SECOND,
+            inventory: Inventory::default(),
+            shared_table: SharedTable::standalone(context.mode),
+        };
+        start_with(context, options, tasks, cancel).0
+    }
+}
+
 pub mod book {
     pub use crate::probe::pending_reports::PendingReports as Book;
 }
@@ -28,6 +52,22 @@ pub mod health {
     pub use crate::health::health_check_port as check;
 }
 
+pub mod host_monitor {
+    use crate::host::conditions::Reporter;
+    use crate::host_monitor::{Options, SilentHosts, start_with};
+
+    pub fn start(
+        node_name: String,
+        shared: std::sync::Arc<crate::view::shared::SharedView>,
+        link: crate::server_link::ServerLink,
+        tasks: &mut fairlead_proto::tasks::Tasks,
+        cancel: &tokio_util::sync::CancellationToken,
+    ) -> Option<SilentHosts> {
+        let options = Options { conditions: Reporter::default(), memory: None, sends_probes: true };
+        start_with(node_name, shared, link, options, tasks, cancel)
+    }
+}
+
 pub mod inspect {
     pub use crate::diagnostics::inspect::{Inspect, Inspector, PacketTraces as Ways};
 }
@@ -40,6 +80,17 @@ pub mod kernel {
         pub use crate::kernel::linux::{
             FlowTuple as Asked, SysctlStatus as Finding, lookup_reply_sources as answering,
         };
+    }
+}
+
+pub mod outlier {
+    pub fn start(
+        context: crate::outlier::Context,
+        tasks: &mut fairlead_proto::tasks::Tasks,
+        cancel: &tokio_util::sync::CancellationToken,
+    ) {
+        let shared_table = crate::shared_table::SharedTable::standalone(context.mode);
+        crate::outlier::start_with(context, shared_table, tasks, cancel);
     }
 }
 
@@ -153,6 +204,15 @@ pub mod workload {
             timeout: std::time::Duration,
         ) -> std::io::Result<String> {
             crate::workload::hold::request_hold(state_dir, transition, unit, timeout).await
+        }
+        pub async fn serve(
+            path: std::path::PathBuf,
+            context: crate::workload::hold::HoldContext,
+            cancel: tokio_util::sync::CancellationToken,
+        ) {
+            let aliases = tokio::sync::watch::channel(std::collections::BTreeMap::new()).1;
+            let engines = crate::workload::containers::link::EngineLink::default();
+            crate::workload::hold::serve_with_sources(path, context, aliases, engines, cancel).await;
         }
     }
 

@@ -40,22 +40,14 @@ use tokio::sync::watch;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
+#[cfg(not(without_compat))]
+#[doc(hidden)]
+pub use crate::compat::host_monitor::*;
+
 /// The addresses of the watched hosts that have stopped responding.
 pub type SilentHosts = watch::Receiver<BTreeSet<IpAddr>>;
 
-/// Starts the monitor. Returns `None`, and logs why, if the agent may not send echo requests.
-pub fn start(
-    node_name: String,
-    shared: Arc<SharedView>,
-    link: ServerLink,
-    tasks: &mut Tasks,
-    cancel: &CancellationToken,
-) -> Option<SilentHosts> {
-    let options = Options { conditions: Reporter::default(), memory: None, sends_probes: true };
-    start_with(node_name, shared, link, options, tasks, cancel)
-}
-
-/// The monitor's inputs besides those of the released [`start`].
+/// The monitor's optional inputs.
 pub(crate) struct Options {
     /// Where blocked echo requests are reported.
     pub conditions: Reporter,
@@ -64,7 +56,7 @@ pub(crate) struct Options {
     pub sends_probes: bool,
 }
 
-/// Like [`start`], with options.
+/// Starts the monitor. Returns `None`, and logs why, if the agent may not send echo requests.
 pub(crate) fn start_with(
     node_name: String,
     shared: Arc<SharedView>,

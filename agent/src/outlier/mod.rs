@@ -52,6 +52,10 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 
+#[cfg(not(without_compat))]
+#[doc(hidden)]
+pub use crate::compat::outlier::*;
+
 /// What outlier detection needs from the rest of the agent.
 pub struct Context {
     /// Name of the data plane mode.
@@ -67,13 +71,7 @@ pub struct Context {
 }
 
 /// Starts outlier detection. It has its own thread, because its sockets belong in the rules' network namespace and its
-/// probes are timed.
-pub fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) {
-    let shared_table = SharedTable::standalone(context.mode);
-    start_with(context, shared_table, tasks, cancel);
-}
-
-/// Like [`start`]. It also keeps `shared_table` installed for the other features.
+/// probes are timed. It also keeps `shared_table` installed for the other features.
 pub(crate) fn start_with(context: Context, shared_table: SharedTable, tasks: &mut Tasks, cancel: &CancellationToken) {
     let cancel = cancel.clone();
     let event_loop = EventLoop::new("outlier", context.namespace.as_deref());

@@ -67,11 +67,6 @@ impl SharedTable {
         Self { is_ipvs: mode == "ipvs", inventory, counters, families: Arc::default() }
     }
 
-    /// Returns the table for a feature that is started without the others.
-    pub(crate) fn standalone(mode: &str) -> Self {
-        Self::new(mode, Inventory::default(), CounterTables::default())
-    }
-
     /// Returns the families that have Services, and therefore need the table.
     pub(crate) fn needed_families(&self) -> Vec<Family> {
         self.counters.families()

@@ -113,12 +113,8 @@ impl RequestedUnit<'_> {
 
 /// Serves hold requests at `path` until cancelled. If the socket cannot be created, logs a warning and waits for
 /// cancellation, so that the agent keeps running.
-pub async fn serve(path: PathBuf, context: HoldContext, cancel: CancellationToken) {
-    serve_with_sources(path, context, watch::channel(Aliases::new()).1, EngineLink::default(), cancel).await;
-}
-
-/// Like [`serve`], but a request and a workload may use different `aliases` of a unit, and a request may name
-/// the containers of `engines`.
+///
+/// A request and a workload may use different `aliases` of a unit, and a request may name the containers of `engines`.
 pub(crate) async fn serve_with_sources(
     path: PathBuf,
     context: HoldContext,
