@@ -27,6 +27,13 @@ impl crate::sync::certificate::NodeCertificate {
 }
 
 #[doc(hidden)]
+impl crate::diagnostics::queries::DataplaneQueries {
+    pub fn answer(&self, query: &fairlead_proto::v1::DataplaneQuery) -> fairlead_proto::v1::DataplaneAnswer {
+        Self::answer_with_ejections(self, query, &crate::outlier::Ejections::default())
+    }
+}
+
+#[doc(hidden)]
 impl crate::reconcile::drift_reports::DriftReports {
     pub fn note(&self, names: Vec<String>, count: u64) {
         Self::record(self, names, count)

@@ -41,7 +41,20 @@ pub mod certificate {
 }
 
 pub mod dataplane {
-    pub use crate::diagnostics::queries::{DataplaneQueries as Dataplane, frontends};
+    pub use crate::compat::diagnostics::queries::frontends;
+    pub use crate::diagnostics::queries::DataplaneQueries as Dataplane;
+}
+
+pub mod diagnostics {
+
+    pub mod queries {
+        pub fn frontends(
+            view: &fairlead_proto::view::NodeView,
+            facts: &crate::plan::NodeFacts,
+        ) -> Vec<(fairlead_proto::v1::DataplaneFrontend, crate::plan::trace::Packet)> {
+            crate::diagnostics::queries::frontends_after(&crate::outlier::Ejections::default(), view, facts)
+        }
+    }
 }
 
 pub mod drift {

@@ -24,6 +24,10 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use tokio::sync::watch;
 
+#[cfg(not(without_compat))]
+#[doc(hidden)]
+pub use crate::compat::diagnostics::queries::*;
+
 /// Maximum number of addresses whose route through the pod network a trace describes.
 const MAX_POD_ROUTES: usize = 16;
 
@@ -56,13 +60,8 @@ pub struct DataplaneQueries {
 
 impl DataplaneQueries {
     /// Answers a query. Blocks while it reads the kernel.
-    #[must_use]
-    pub fn answer(&self, query: &DataplaneQuery) -> DataplaneAnswer {
-        self.answer_with_ejections(query, &Ejections::default())
-    }
-
-    /// Like [`Self::answer`], for a node that has ejected endpoints. The answer lists them, and no traffic is expected
-    /// to reach them.
+    ///
+    /// The answer lists the ejected endpoints, and no traffic is expected to reach them.
     #[must_use]
     pub fn answer_with_ejections(&self, query: &DataplaneQuery, ejections: &Ejections) -> DataplaneAnswer {
         let progress = self.progress.borrow().clone();
@@ -229,14 +228,12 @@ fn find_service_by_address(view: &NodeView, facts: &NodeFacts, address: IpAddr) 
 }
 
 /// Returns the frontends that the node serves, up to a limit. Each comes with its endpoints and a sample packet from a
-/// source that it is meant to serve.
-#[must_use]
-pub fn frontends(view: &NodeView, facts: &NodeFacts) -> Vec<(DataplaneFrontend, Packet)> {
-    frontends_after(&Ejections::default(), view, facts)
-}
-
-/// Like [`frontends`], without the ejected endpoints.
-fn frontends_after(ejections: &Ejections, view: &NodeView, facts: &NodeFacts) -> Vec<(DataplaneFrontend, Packet)> {
+/// source that it is meant to serve. Ejected endpoints are left out.
+pub(crate) fn frontends_after(
+    ejections: &Ejections,
+    view: &NodeView,
+    facts: &NodeFacts,
+) -> Vec<(DataplaneFrontend, Packet)> {
     let zone = crate::plan::compile::node_zone(view, facts);
     let of_service = |(name, service): (&NamespacedName, &ServiceView)| -> Vec<_> {
         service_frontends(&ejections.apply(name, Cow::Borrowed(service), facts), facts, &zone).collect()

@@ -4,6 +4,7 @@ use crate::common::fake_kernel::FakeKernel;
 use crate::common::{endpoint, endpoint_changes, facts, full_delta, service};
 use fairlead_agent::diagnostics::inspect::Inspector;
 use fairlead_agent::diagnostics::queries::DataplaneQueries;
+use fairlead_agent::outlier::Ejections;
 use fairlead_agent::plan::iptables::{FamilyTable, Table};
 use fairlead_agent::plan::{Family, IptablesPlane};
 use fairlead_agent::reconcile::Reconciler;
@@ -81,7 +82,9 @@ impl Fixture {
 
     async fn query(&self, query: DataplaneQuery) -> DataplaneAnswer {
         let dataplane = self.dataplane.clone();
-        tokio::task::spawn_blocking(move || dataplane.answer(&query)).await.unwrap()
+        tokio::task::spawn_blocking(move || dataplane.answer_with_ejections(&query, &Ejections::default()))
+            .await
+            .unwrap()
     }
 
     /// Simulates another program deleting the rule that leads to the first of the two endpoints.
@@ -163,7 +166,7 @@ async fn concurrent_updates_are_not_reported_as_drift() {
     fixture.kernel.observe_ms.store(300, Ordering::Relaxed);
     let pending_query = {
         let dataplane = fixture.dataplane.clone();
-        tokio::task::spawn_blocking(move || dataplane.answer(&diff_query()))
+        tokio::task::spawn_blocking(move || dataplane.answer_with_ejections(&diff_query(), &Ejections::default()))
     };
     for from in 1..=20 {
         let endpoints = endpoint_changes("web", &[], &[endpoint(&format!("10.244.9.{from}"), "node1", &["80/TCP"])]);
@@ -180,7 +183,7 @@ async fn concurrent_updates_are_not_reported_as_drift() {
     let reads_before = fixture.kernel.read_count.load(Ordering::Relaxed);
     let pending_query = {
         let dataplane = fixture.dataplane.clone();
-        tokio::task::spawn_blocking(move || dataplane.answer(&diff_query()))
+        tokio::task::spawn_blocking(move || dataplane.answer_with_ejections(&diff_query(), &Ejections::default()))
     };
     while fixture.kernel.read_count.load(Ordering::Relaxed) == reads_before {
         tokio::time::sleep(Duration::from_millis(5)).await;
