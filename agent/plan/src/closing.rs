@@ -19,6 +19,10 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
+#[cfg(not(without_compat))]
+#[doc(hidden)]
+pub use crate::compat::closing::*;
+
 /// How long a departed endpoint stays in the plan, in milliseconds.
 const LINGER_MS: u64 = 5_000;
 
@@ -118,13 +122,7 @@ fn is_annotated(service: &ServiceView) -> bool {
 }
 
 /// Returns the TCP endpoints of `service` that are not ready and get no new connections, at each of their frontends.
-/// Every unreachable host counts as dead.
-#[must_use]
-pub fn closed_endpoints(service: &ServiceView, facts: &NodeFacts) -> ClosedEndpoints {
-    closed_endpoints_with(service, facts, |_| true)
-}
-
-/// Like [`closed_endpoints`], but spares an unreachable endpoint unless `is_dead` holds for the name of its node.
+/// An unreachable endpoint is spared unless `is_dead` holds for the name of its node.
 #[must_use]
 pub fn closed_endpoints_with(
     service: &ServiceView,
@@ -189,7 +187,9 @@ mod tests {
     }
 
     fn closed(tracker: &ClosingServices, service: &ServiceView) -> Vec<String> {
-        let closed = closed_endpoints(&tracker.add_to_service(&name(), Cow::Borrowed(service)), &NodeFacts::default());
+        let name = name();
+        let service = tracker.add_to_service(&name, Cow::Borrowed(service));
+        let closed = closed_endpoints_with(&service, &NodeFacts::default(), |_| true);
         closed.iter().map(|(_, endpoint)| endpoint.to_string()).collect()
     }
 

@@ -198,6 +198,13 @@ impl crate::nftables::class::Class {
 }
 
 #[doc(hidden)]
+impl crate::nftables::rules::Rules {
+    pub fn classes(&self, family: crate::Family) -> impl Iterator<Item = crate::nftables::class::Class> {
+        Self::partial_classes(self, family, crate::nftables::rules::WHOLE_POOLS)
+    }
+}
+
+#[doc(hidden)]
 impl crate::nftables::rules::PoolIdAllocator {
     pub fn give(&mut self) -> Option<u32> {
         Self::allocate(self)

@@ -8,6 +8,15 @@ mod methods;
 
 pub use crate::{ChainNames as Names, DiffStyle as Style, KernelUpdate as Step};
 
+pub mod closing {
+    pub fn closed_endpoints(
+        service: &fairlead_proto::view::ServiceView,
+        facts: &crate::NodeFacts,
+    ) -> crate::closing::ClosedEndpoints {
+        crate::closing::closed_endpoints_with(service, facts, |_| true)
+    }
+}
+
 pub mod compile {
     pub use crate::compile::{KernelUpdate as Step, ServiceAdjuster as Pace, node_zone as zone};
 }

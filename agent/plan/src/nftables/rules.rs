@@ -43,16 +43,16 @@ pub struct Rules {
 }
 
 /// A pool's size, and those of its slots that a change affects.
-pub(super) struct PartialPool {
+pub(crate) struct PartialPool {
     pub size: usize,
     pub slots: Vec<(u32, SocketAddr)>,
 }
 
 /// By ID, the pools whose [`Pool::slots`] only lists the endpoints that a change affects.
-pub(super) type PartialPools = BTreeMap<u32, PartialPool>;
+pub(crate) type PartialPools = BTreeMap<u32, PartialPool>;
 
 /// The [`PartialPools`] of complete rules.
-pub(super) const WHOLE_POOLS: &PartialPools = &BTreeMap::new();
+pub(crate) const WHOLE_POOLS: &PartialPools = &BTreeMap::new();
 
 /// Allocates pool IDs in rotation, so that a freed ID is reused as late as possible. A packet that read the ID just
 /// before it was freed must not find another Service's endpoints.
@@ -164,13 +164,8 @@ impl Rules {
         elements
     }
 
-    /// Returns the class of each pool in `family`.
-    pub fn classes(&self, family: Family) -> impl Iterator<Item = Class> {
-        self.partial_classes(family, WHOLE_POOLS)
-    }
-
-    /// Like [`Self::classes`], for rules that have the `partial` pools.
-    pub(super) fn partial_classes(&self, family: Family, partial: &PartialPools) -> impl Iterator<Item = Class> {
+    /// Returns the class of each pool in `family`, for rules that have the `partial` pools.
+    pub(crate) fn partial_classes(&self, family: Family, partial: &PartialPools) -> impl Iterator<Item = Class> {
         self.family(family).iter().flat_map(move |port| port.pools().map(move |pool| port.class(pool, partial)))
     }
 }
