@@ -3,3 +3,4 @@
 
 mod methods;
 pub mod table;
+pub(crate) mod table_by_kind;

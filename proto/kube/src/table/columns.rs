@@ -115,7 +115,7 @@ impl Layout {
         }
     }
 
-    /// Like [`column_definitions`].
+    /// Returns the table's `columnDefinitions`, in the same order as a row's cells.
     #[must_use]
     pub fn column_definitions(self) -> Value {
         self.column_list()
@@ -213,12 +213,6 @@ impl Column {
 
 const NAME: Column = narrow("Name", "Name of the object, unique among objects of its kind in its namespace.");
 const AGE: Column = narrow("Age", "Time since the object was created.");
-
-/// Returns a table's `columnDefinitions`, in the same order as a row's cells.
-#[must_use]
-pub fn column_definitions(kind: TableKind) -> Value {
-    Layout::Kind(kind).column_definitions()
-}
 
 /// Returns the columns of a table, in the order of a row's cells.
 #[must_use]

@@ -18,9 +18,13 @@ use crate::accept::MetaVersion;
 use serde_json::{Map, Value, json};
 
 pub use age::{format_age, human_duration};
-pub use columns::{Column, Layout, TableKind, column_definitions, column_list, row_cells};
+pub use columns::{Column, Layout, TableKind, column_list, row_cells};
 pub use node::format_roles;
 pub use record::format_label_selector;
+
+#[cfg(not(without_compat))]
+#[doc(hidden)]
+pub use crate::compat::table_by_kind::*;
 
 /// How much of its object each row includes in addition to the cells (the `includeObject` parameter).
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
@@ -52,7 +56,7 @@ impl IncludeObject {
     }
 }
 
-/// Options for [`render_table`].
+/// Options for [`Layout::render_table`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct TableOptions {
     /// The table's metadata: `resourceVersion`, plus `continue` and `remainingItemCount` for a list.
@@ -67,21 +71,8 @@ pub struct TableOptions {
     pub now: i64,
 }
 
-/// Renders `objects` as a table.
-#[must_use]
-pub fn render_table<'a>(kind: TableKind, objects: impl Iterator<Item = &'a Value>, options: TableOptions) -> Value {
-    Layout::Kind(kind).render_table(objects, options)
-}
-
-/// Renders an object's row: its cells, any row conditions, and the included object. `now` is in seconds since the Unix
-/// epoch.
-#[must_use]
-pub fn render_row(kind: TableKind, object: &Value, include: IncludeObject, version: MetaVersion, now: i64) -> Value {
-    Layout::Kind(kind).render_row(object, include, version, now)
-}
-
 impl Layout {
-    /// Like [`render_table`].
+    /// Renders `objects` as a table.
     #[must_use]
     pub fn render_table<'a>(self, objects: impl Iterator<Item = &'a Value>, options: TableOptions) -> Value {
         let rows =
@@ -95,7 +86,8 @@ impl Layout {
         })
     }
 
-    /// Like [`render_row`].
+    /// Renders an object's row: its cells, any row conditions, and the included object. `now` is in seconds since the
+    /// Unix epoch.
     #[must_use]
     pub fn render_row(self, object: &Value, include: IncludeObject, version: MetaVersion, now: i64) -> Value {
         let mut fields = Map::new();

@@ -49,7 +49,7 @@ fn cells(kind: TableKind, overrides: Value) -> Vec<String> {
 }
 
 fn column_names(kind: TableKind) -> Vec<String> {
-    let columns = column_definitions(kind);
+    let columns = Layout::Kind(kind).column_definitions();
     columns.as_array().unwrap().iter().map(|column| column["name"].as_str().unwrap().to_owned()).collect()
 }
 
@@ -83,7 +83,7 @@ fn columns_match_kubernetes_names_and_priorities() {
         (TableKind::Ingress, "Name Class Hosts Address Ports Age", ""),
         (TableKind::IngressClass, "Name Controller Parameters Age", ""),
     ] {
-        let columns = column_definitions(kind);
+        let columns = Layout::Kind(kind).column_definitions();
         let names_with_priority = |priority: i64| {
             let columns = columns.as_array().unwrap().iter().filter(|column| column["priority"] == priority);
             columns.map(|column| column["name"].as_str().unwrap().replace(' ', "_")).collect::<Vec<_>>().join(" ")
@@ -393,13 +393,13 @@ fn table_has_kubernetes_structure() {
         now: NOW,
         ..TableOptions::default()
     };
-    let render = |options| render_table(TableKind::Service, [&service].into_iter(), options);
+    let render = |options| Layout::Kind(TableKind::Service).render_table([&service].into_iter(), options);
     let first_table = render(options(IncludeObject::default()));
     let keys: Vec<_> = first_table.as_object().unwrap().keys().collect();
     assert_eq!(keys, ["kind", "apiVersion", "metadata", "columnDefinitions", "rows"]);
     assert_eq!((&first_table["kind"], &first_table["apiVersion"]), (&json!("Table"), &json!("meta.k8s.io/v1")));
     assert_eq!(first_table["metadata"], json!({"resourceVersion": "7"}));
-    assert_eq!(first_table["columnDefinitions"], column_definitions(TableKind::Service));
+    assert_eq!(first_table["columnDefinitions"], Layout::Kind(TableKind::Service).column_definitions());
     assert_eq!(
         first_table["rows"][0]["cells"],
         json!(["a", "ClusterIP", "<none>", "<none>", "<none>", "<unknown>", "<none>"])
@@ -416,13 +416,16 @@ fn table_has_kubernetes_structure() {
     assert_eq!(later_table["metadata"], json!({}));
     assert_eq!(later_table["apiVersion"], "meta.k8s.io/v1beta1");
     assert_eq!(later_table["rows"][0]["object"]["apiVersion"], "meta.k8s.io/v1beta1");
-    assert_eq!(render_table(TableKind::Pod, std::iter::empty(), TableOptions::default())["rows"], json!([]));
+    let empty_table = Layout::Kind(TableKind::Pod).render_table(std::iter::empty(), TableOptions::default());
+    assert_eq!(empty_table["rows"], json!([]));
 }
 
 #[test]
 fn only_completed_pods_have_row_conditions() {
     let rows = |kind, phase: &str| {
-        render_table(kind, [&json!({"status": {"phase": phase}})].into_iter(), TableOptions::default())["rows"].clone()
+        let object = json!({"status": {"phase": phase}});
+        let table = Layout::Kind(kind).render_table([&object].into_iter(), TableOptions::default());
+        table["rows"].clone()
     };
     assert_eq!(rows(TableKind::Pod, "Running")[0].get("conditions"), None);
     assert_eq!(rows(TableKind::Namespace, "Succeeded")[0].get("conditions"), None);
