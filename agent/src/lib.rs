@@ -15,7 +15,6 @@ pub mod announce;
 mod compat;
 pub mod config;
 pub mod diagnostics;
-mod disk_worker;
 mod dns;
 mod echo;
 mod error;
@@ -26,11 +25,7 @@ pub mod host;
 pub mod host_monitor;
 mod host_table;
 pub mod kernel;
-mod last_error;
-mod local_socket;
-pub mod metrics;
 pub mod outlier;
-mod overload;
 mod packet;
 #[path = "../packet_path.rs"]
 mod packet_path;
@@ -41,11 +36,11 @@ pub mod probe;
 pub mod reconcile;
 mod reset;
 mod run;
+mod runtime;
 pub mod server_link;
 mod shared_table;
 pub mod shutdown;
 pub mod sync;
-mod timer;
 mod traffic;
 pub mod view;
 pub mod workload;
@@ -62,6 +57,9 @@ pub use run::feature_trial::unsupported_features;
 pub use run::modes::{clean, resolve as resolve_mode};
 pub use run::{cleanup, run, run_dns_standby, run_with};
 pub use traffic::TrafficHandle;
+
+// Other crates know these modules by their own names.
+pub use runtime::metrics;
 
 #[cfg(not(without_compat))]
 #[doc(hidden)]

@@ -6,7 +6,7 @@ use crate::announce::assignments::Assignments;
 use crate::announce::role::replaces_dead_nodes;
 use crate::failover_timers::ownership::REPEAT_REPORT_INTERVAL;
 use crate::host::conditions::{ADDRESSES_ATTACHED, Reporter, affecting, failing};
-use crate::local_socket;
+use crate::runtime::local_socket;
 use crate::server_link::ServerLink;
 use crate::view::shared::SharedView;
 use crate::view::subscription::Interest;

@@ -27,7 +27,7 @@ use crate::announce::watched::{AddressTest, WatchedAddress};
 use crate::announce::{Context, Options};
 use crate::host::conditions::Reporter;
 use crate::host_table::Verdicts;
-use crate::timer::{EPOCH, Timer};
+use crate::runtime::timer::{EPOCH, Timer};
 use crate::view::shared::Subscription;
 use crate::view::subscription::Interest;
 use fairlead_proto::v1::{FailoverSupport, HostReport};

@@ -11,7 +11,7 @@ use super::receiver::Receiver;
 use super::server_choice::{BUSY_READS, COMPARISON_INTERVAL, find_faster};
 use super::store::ZoneStore;
 use super::stream::{StreamError, ZoneStream};
-use crate::overload::stretch;
+use crate::runtime::overload::stretch;
 use fairlead_proto::error_chain::root_cause;
 use fairlead_proto::v1::ZoneMessage;
 use fairlead_server_dns::zone::BadZone;

@@ -6,7 +6,7 @@
 
 use super::followed_zone::FollowedZone;
 use super::stream::{StreamError, ZoneStream};
-use crate::overload::stretch;
+use crate::runtime::overload::stretch;
 use crate::sync::certificate::NodeCertificate;
 use futures::future::{BoxFuture, OptionFuture};
 use std::pin::Pin;

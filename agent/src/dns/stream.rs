@@ -1,7 +1,7 @@
 //! Opens a zone stream, on a connection of its own.
 
 use super::followed_zone::FollowedZone;
-use crate::overload::stretch;
+use crate::runtime::overload::stretch;
 use crate::sync::certificate::NodeCertificate;
 use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::tls::{SERVER_NAME, Traffic};

@@ -2,7 +2,7 @@
 
 use crate::host::conditions::{CONNTRACK_TABLE_AVAILABLE, Reporter, without_fix};
 use crate::kernel::linux::{spawn_in_namespace, sysctl};
-use crate::timer::next_beat;
+use crate::runtime::timer::next_beat;
 use fairlead_proto::v1::{HostCondition, HostConditionState};
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

@@ -4,7 +4,6 @@
 //! are installed. Both happen before the loop acknowledges a revision.
 
 use super::node_address::{self, Hints};
-use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::host::bridges::{self, HostState};
 use crate::host::conditions::{self, Reporter};
 use crate::host::firewall::probes::Context;
@@ -19,6 +18,7 @@ use crate::kernel::linux::{RouteSocket, in_namespace};
 use crate::kernel::network::Network;
 use crate::plan::published::PublishedPort;
 use crate::plan::{Family, HostFacts, NodeFacts};
+use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
 use fairlead_proto::model::pod_network;
 use fairlead_proto::v1::HostCondition;
 use fairlead_proto::view::{NamespacedName, NodeView, ViewChanges};

@@ -1,7 +1,7 @@
 //! Reports the agent's calls that do not return, in the log and as a node condition.
 
 use crate::host::conditions::{AGENT_RESPONSIVE, Reporter, failing, is_examined};
-use crate::timer::next_beat;
+use crate::runtime::timer::next_beat;
 use fairlead_proto::{hangs, simulation};
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;

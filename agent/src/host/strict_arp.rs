@@ -4,8 +4,8 @@
 //! how a node without nftables stays silent for the pool addresses of other nodes. The previous values are kept in the
 //! state directory, so that they can be restored after a restart.
 
-use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::kernel::linux::sysctl;
+use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
 use fairlead_proto::fs::AtomicFile;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;

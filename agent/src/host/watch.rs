@@ -1,10 +1,10 @@
 //! Monitors the host's network configuration in the background.
 
-use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::host::forwarding::Forwarding;
 use crate::host::reverse_path;
 use crate::kernel::linux::{NetworkWatch, RouteSocket, sysctl};
 use crate::kernel::network::{Network, parse_resolvers};
+use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
 use fairlead_proto::lock::MutexExt as _;
 use std::fs::File;
 use std::io::{self, Read as _};
@@ -119,7 +119,7 @@ fn publish_changes(notifications: &NetworkWatch, sender: &watch::Sender<Network>
     let mut read_at = Instant::now();
     let mut last_sysctls = None;
     while !sender.is_closed() {
-        if is_notified || read_at.elapsed() >= crate::overload::stretch(POLL_INTERVAL) {
+        if is_notified || read_at.elapsed() >= crate::runtime::overload::stretch(POLL_INTERVAL) {
             read_at = Instant::now();
             let network = if is_notified {
                 read_network(&mut socket)?

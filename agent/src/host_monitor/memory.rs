@@ -1,6 +1,6 @@
 //! Remembers across restarts which hosts answer echo requests, so that one that has died meanwhile counts as silent.
 
-use crate::disk_worker::{DISK_WAIT, DiskWorker};
+use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
 use std::collections::BTreeMap;
 use std::io::{self, Read as _};
 use std::net::IpAddr;

@@ -23,8 +23,8 @@ pub(crate) use memory::Memory;
 use crate::echo::EchoSockets;
 use crate::failover_timers::hosts::WATCH_INTERVAL;
 use crate::host::conditions::{Reporter, is_examined};
+use crate::runtime::timer::{EPOCH, Timer, next_beat};
 use crate::server_link::ServerLink;
-use crate::timer::{EPOCH, Timer, next_beat};
 use crate::view::shared::SharedView;
 use crate::view::subscription::Interest;
 use fairlead_proto::tasks::Tasks;
@@ -152,7 +152,7 @@ impl Monitor {
             monitored_hosts.set(responding);
 
             // The next tick is on the agent's common beat, at least half a delay away.
-            let delay = if ring.is_calm() { crate::overload::stretch(tick.delay) } else { tick.delay };
+            let delay = if ring.is_calm() { crate::runtime::overload::stretch(tick.delay) } else { tick.delay };
             timer.sleep_until(next_beat(Instant::now() + delay / 2, delay)).await;
         }
     }
@@ -170,7 +170,7 @@ impl Monitor {
         unreachable.remove(&self.node_name);
         named.set_unreachable(unreachable, |node| self.address_to_ping(node), now);
         ring.follow_servers(*self.link.connected().borrow(), &refuted, now);
-        ring.overload_factor = crate::overload::factor();
+        ring.overload_factor = crate::runtime::overload::factor();
         ring.patience = self.shared.patience();
 
         let mut tick = ring.tick(now);

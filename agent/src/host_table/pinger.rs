@@ -2,7 +2,7 @@
 
 use super::HostTable;
 use crate::echo::{Echo, EchoSockets};
-use crate::timer::EPOCH;
+use crate::runtime::timer::EPOCH;
 use fairlead_proto::lock::MutexExt as _;
 use std::sync::Mutex;
 

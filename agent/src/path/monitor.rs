@@ -21,7 +21,7 @@ use super::{Context, Request, neighbor};
 use crate::announce::watched::WatchedAddress;
 use crate::failover_timers::path::ROUND;
 use crate::outlier::ClientFailures;
-use crate::timer::{Timer, next_beat};
+use crate::runtime::timer::{Timer, next_beat};
 use fairlead_proto::v1::{PathAnswer, PathQuery, PathReport};
 use fairlead_proto::view::NamespacedName;
 use rand::seq::SliceRandom as _;
@@ -172,7 +172,7 @@ impl Monitor {
             // An agent that runs this late could prove no failure, so samples would only add to its host's load.
             let is_due = !is_late && Instant::now() >= self.next_samples_at;
             if is_due || !self.condition.has_passed {
-                self.next_samples_at = next_beat(Instant::now(), crate::overload::stretch(ROUND));
+                self.next_samples_at = next_beat(Instant::now(), crate::runtime::overload::stretch(ROUND));
                 for path in self.lanes.next_paths(&self.prober, &self.failing, &peers) {
                     self.start_sample(path);
                 }

@@ -4,8 +4,8 @@
 //! never existed. The DNS server reads it too.
 
 use super::second_networks::{self, SecondAddresses};
-use crate::disk_worker::{DISK_WAIT, DiskWorker};
-use crate::last_error::LastError;
+use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
+use crate::runtime::last_error::LastError;
 use crate::workload::containers::link::EngineLink;
 use crate::workload::containers::networks::FirewallBackend;
 use ipnet::IpNet;

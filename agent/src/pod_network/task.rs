@@ -9,7 +9,7 @@ use super::{Options, bridges, report};
 use crate::host::conditions::Reporter;
 use crate::kernel::linux::spawn_in_namespace;
 use crate::kernel::network::Network;
-use crate::last_error::LastError;
+use crate::runtime::last_error::LastError;
 use crate::view::shared::{SharedView, Subscription};
 use crate::view::subscription::Interest;
 use crate::workload::containers::link::EngineLink;

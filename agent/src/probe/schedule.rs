@@ -4,7 +4,7 @@
 //! counting periods.
 
 use crate::probe::check::ProbeResult;
-use crate::timer::next_beat;
+use crate::runtime::timer::next_beat;
 use fairlead_proto::v1::Probe;
 use std::time::Duration;
 use tokio::time::{Instant, sleep_until};

@@ -5,11 +5,11 @@
 //! requests one.
 
 use crate::host::Invalidated;
-use crate::metrics::now;
 use crate::plan::compile::ServiceAdjuster;
 use crate::plan::{Desired, KernelUpdate, Plane, compile};
 use crate::reconcile::Reconciler;
 use crate::reconcile::kernel_update::PendingUpdate;
+use crate::runtime::metrics::now;
 use crate::view::shared::ClusterFacts;
 use fairlead_proto::view::{NamespacedName, NodeView, ViewChanges};
 use std::borrow::Cow;

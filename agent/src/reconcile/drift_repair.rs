@@ -6,10 +6,10 @@
 
 use crate::kernel::KernelError;
 use crate::kernel::time_budget::TimeBudget;
-use crate::last_error::LastError;
 use crate::plan::{Desired, DiffStyle, Plane};
 use crate::reconcile::Reconciler;
 use crate::reconcile::drift_check::{CHECK_TIME_DIVISOR, CheckOutcome, DriftCheck, cooldown, log_drift};
+use crate::runtime::last_error::LastError;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;

@@ -2,10 +2,10 @@
 //! failure.
 
 use crate::kernel::KernelError;
-use crate::metrics::now;
 use crate::plan::{DiffStyle, Family, Plane};
 use crate::reconcile::Reconciler;
 use crate::reconcile::status::Progress;
+use crate::runtime::metrics::now;
 use std::time::Duration;
 use tokio::time::Instant;
 

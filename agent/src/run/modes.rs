@@ -1,7 +1,6 @@
 //! Selects the data plane, checks who owns existing chains, and removes the rules that other modes left behind.
 
 use crate::config::Mode;
-use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::error::AgentError;
 use crate::error::run_blocking;
 use crate::host::DnsBackend;
@@ -13,6 +12,7 @@ use crate::plan::iptables::observed::ChainOwner;
 use crate::plan::iptables::{self, Op, Table};
 use crate::plan::{ChainNames, IptablesPlane, nftables};
 use crate::reconcile::status::Progress;
+use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 use std::time::Duration;

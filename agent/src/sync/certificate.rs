@@ -8,7 +8,7 @@
 
 use super::contact::ServerContact;
 use crate::config::{Config, Security};
-use crate::disk_worker::{DISK_WAIT, DiskWorker};
+use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::view::store::read_cluster;
 use fairlead_proto::enroll::{self, EnrollError};
 use fairlead_proto::fs::write_private_for;

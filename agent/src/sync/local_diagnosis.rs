@@ -59,7 +59,7 @@ pub async fn ask(state_dir: &Path, query: &DataplaneQuery) -> io::Result<LocalDi
 pub(crate) async fn serve(state_dir: PathBuf, diagnostics: LocalDiagnostics, cancel: CancellationToken) {
     let path = state_dir.join(SOCKET);
     let handle = |stream| tokio::time::timeout(TIMEOUT, diagnostics.clone().respond(stream));
-    if let Err(error) = crate::local_socket::serve(&path, MAX_CONCURRENT_QUERIES, handle, &cancel).await {
+    if let Err(error) = crate::runtime::local_socket::serve(&path, MAX_CONCURRENT_QUERIES, handle, &cancel).await {
         tracing::info!(%error, path = %path.display(), "failed to listen, so this node can be diagnosed only through a server");
         cancel.cancelled().await;
     }

@@ -306,7 +306,7 @@ impl SyncClient {
 
     fn pace(&self) -> Pace {
         let owns_addresses = *self.failover.link.owns_addresses().borrow();
-        Pace { owns_addresses, overload_factor: crate::overload::factor() }
+        Pace { owns_addresses, overload_factor: crate::runtime::overload::factor() }
     }
 
     /// Opens one stream after another. Returns only if there are no servers.

@@ -2,8 +2,8 @@
 
 use super::services::{PortId, Services};
 use super::tally::Counts;
-use crate::metrics::METRICS;
 use crate::plan::service::Protocol;
+use crate::runtime::metrics::METRICS;
 use fairlead_proto::metric::Samples;
 
 /// Up to this many ports have series before their first connection. `rate()` misses the first increase of a series

@@ -2,7 +2,7 @@
 //!
 //! While a write is overdue, later updates queue up behind it. If there are too many, one snapshot replaces them.
 
-use crate::disk_worker::DISK_WAIT;
+use crate::runtime::disk_worker::DISK_WAIT;
 use crate::view::shared::SharedView;
 use crate::view::store::{ViewStore, encode_snapshot};
 use fairlead_proto::hangs;

@@ -5,7 +5,7 @@
 //! none, its pods are left unchanged. A file counts as removed only after it has been missing for a second, because
 //! editors remove files briefly while saving. A file or directory that does not respond is treated as unchanged.
 
-use crate::disk_worker::DiskWorker;
+use crate::runtime::disk_worker::DiskWorker;
 use crate::workload::ScanResult;
 use crate::workload::desired::{SourceSnapshot, Workload, WorkloadState};
 use crate::workload::directory_watch::DirectoryWatch;

@@ -123,7 +123,7 @@ pub(crate) async fn serve_with_sources(
     cancel: CancellationToken,
 ) {
     let handle = |stream| serve_connection(stream, context.clone(), aliases.clone(), engines.clone());
-    if let Err(error) = crate::local_socket::serve(&path, MAX_CONCURRENT_REQUESTS, handle, &cancel).await {
+    if let Err(error) = crate::runtime::local_socket::serve(&path, MAX_CONCURRENT_REQUESTS, handle, &cancel).await {
         tracing::warn!(%error, path = %path.display(), "failed to listen on the hold socket; `fairlead agent hold` will not work");
         cancel.cancelled().await;
     }

@@ -7,7 +7,7 @@ use super::directory_watch::DirectoryWatch;
 use super::spec::{Placement, build_pod};
 use super::unit_section::{self, UnitProperties};
 use super::units::read_unit_file;
-use crate::disk_worker::{DISK_WAIT, DiskWorker};
+use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::view::pod_key;
 use nix::sys::inotify::AddWatchFlags;

@@ -6,9 +6,9 @@
 
 mod clashes;
 
-use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::host::conditions::{Reporter, SERVICE_NAMES_VISIBLE};
 use crate::pod_network::EngineNetwork;
+use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::view::shared::SharedView;
 use crate::view::subscription::Interest;
 use crate::workload::containers::link::EngineLink;
@@ -93,7 +93,7 @@ pub(crate) async fn watch(engines: EngineLink, shared: Arc<SharedView>, reporter
                 known = current;
             }
             () = view.changed(), if has_containers => {}
-            () = crate::timer::sleep_to_beat(RECHECK_INTERVAL), if has_containers => {}
+            () = crate::runtime::timer::sleep_to_beat(RECHECK_INTERVAL), if has_containers => {}
         }
         if let Some(text) = disk.run_async(|| read_text(RESOLV_CONF)).await {
             let (containers, host) = (known.as_deref().unwrap_or_default(), HostSearch::parse(&text));

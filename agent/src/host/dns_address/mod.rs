@@ -17,7 +17,7 @@ use crate::host::conditions::Reporter;
 use crate::kernel::KernelError;
 use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::{in_namespace, spawn_in_namespace};
-use crate::last_error::LastError;
+use crate::runtime::last_error::LastError;
 use install::Installer;
 use monitor::Monitor;
 use std::path::PathBuf;
@@ -112,7 +112,7 @@ impl DnsAddress {
                 reporter.set_conditions(vec![condition]);
                 monitor = Some(current);
             }
-            cancel.run_until_cancelled(crate::timer::sleep_to_beat(CHECK_INTERVAL)).await;
+            cancel.run_until_cancelled(crate::runtime::timer::sleep_to_beat(CHECK_INTERVAL)).await;
         }
     }
 }

@@ -12,15 +12,15 @@ pub(crate) mod isolation;
 pub mod probes;
 pub(super) mod programs;
 
-use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::host::conditions::{self, FIREWALL, Reporter};
 use crate::host::usage::Usage;
 use crate::host::{Options, forwarding};
 use crate::kernel::linux::{ConntrackSocket, NftablesWatch, in_namespace, spawn_in_namespace};
 use crate::kernel::time_budget::TimeBudget;
 use crate::kernel::{KernelError, catalog, keeper};
-use crate::last_error::LastError;
 use crate::plan::published::PublishedPort;
+use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
+use crate::runtime::last_error::LastError;
 use accept_chains::AcceptChains;
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::HostConditionState;
@@ -129,7 +129,7 @@ impl Firewall {
             // A legacy table can appear at any time. Checking for one only reads a file.
             let legacy_appears = async {
                 loop {
-                    crate::timer::sleep_to_beat(LEGACY_INTERVAL).await;
+                    crate::runtime::timer::sleep_to_beat(LEGACY_INTERVAL).await;
                     if !must_poll && self.has_legacy_tables().await {
                         return;
                     }

@@ -9,7 +9,7 @@ use super::table_keeper::nft;
 use super::table_reader::TableReader;
 use crate::kernel::KernelError;
 use crate::kernel::catalog::{CHAIN_GROUPS, ChainGroup};
-use crate::last_error::LastError;
+use crate::runtime::last_error::LastError;
 use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};

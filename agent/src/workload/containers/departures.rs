@@ -3,10 +3,10 @@
 use super::attachments::Attachments;
 pub(in crate::workload) use super::attachments::Departures;
 use super::link::EngineLink;
-use crate::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::kernel::linux::{RouteSocket, guest_ports, spawn_in_namespace};
 use crate::kernel::network::Network;
-use crate::last_error::LastError;
+use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
+use crate::runtime::last_error::LastError;
 use crate::workload::files::boot_id;
 use fairlead_proto::model::workload::Source;
 use serde::{Deserialize, Serialize};

@@ -3,7 +3,7 @@
 //! A name that has not been looked up yet counts as unknown, so a restarted agent keeps the pod of an alias.
 
 use super::{PROBE_UNIT_PREFIX, PendingChanges};
-use crate::disk_worker::DiskWorker;
+use crate::runtime::disk_worker::DiskWorker;
 use crate::workload::desired::{SourceSnapshot, UnitDetails, UnitStatus, WorkloadState};
 use crate::workload::systemd::{SERVICE_INTERFACE, Systemd, SystemdError, UNIT_INTERFACE};
 use crate::workload::unit_name::{self, Aliases};

@@ -3,7 +3,7 @@
 //! An idle agent spends most of its time on waking up with cold caches. tokio's timer wakes twice for a wait of more
 //! than 64 ms, and loops that wake at the same moment share much of the cost.
 
-use crate::overload;
+use crate::runtime::overload;
 use rustix::time::{
     Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create, timerfd_settime,
 };
