@@ -16,7 +16,6 @@ mod compat;
 pub mod config;
 pub mod diagnostics;
 mod dns;
-mod echo;
 mod error;
 #[path = "../../proto/failover_timers.rs"]
 mod failover_timers;

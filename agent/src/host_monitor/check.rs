@@ -1,6 +1,6 @@
 //! Checks another host on behalf of the leader, with echo requests and TCP connections.
 
-use crate::echo::{Echo, EchoSockets};
+use crate::packet::echo::{Echo, EchoSockets};
 use fairlead_proto::host_check::{MAX_ADDRESSES, MAX_ENDPOINTS, Schedule, connect_to_endpoints};
 use fairlead_proto::v1::{HostCheckAnswer, HostCheckQuery};
 use std::net::{IpAddr, SocketAddr};

@@ -20,9 +20,9 @@ mod simulation;
 pub use check::check_host;
 pub(crate) use memory::Memory;
 
-use crate::echo::EchoSockets;
 use crate::failover_timers::hosts::WATCH_INTERVAL;
 use crate::host::conditions::{Reporter, is_examined};
+use crate::packet::echo::EchoSockets;
 use crate::runtime::timer::{EPOCH, Timer, next_beat};
 use crate::server_link::ServerLink;
 use crate::view::shared::SharedView;

@@ -9,10 +9,10 @@
 use super::host::{Connection, DueReport, Host, RETRY_INTERVAL, Target};
 use super::memory::Remembered;
 use super::own_link::OwnLink;
-use crate::echo::Echo;
 use crate::failover_timers::host_monitor::{ELECTION_PERIOD, REPORT_SPACING};
 use crate::failover_timers::hosts::{OVERDUE_INTERVAL, SLOW_INTERVAL, WATCH_INTERVAL};
 use crate::host_table::{HostTable, Verdicts};
+use crate::packet::echo::Echo;
 use fairlead_proto::v1::NodeItem;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -2,8 +2,8 @@
 
 use super::host::{Connection, Target};
 use super::ring::{Ring, Successor, successors, witnesses};
-use crate::echo::Echo;
 use crate::host_table::HostTable;
+use crate::packet::echo::Echo;
 use fairlead_proto::v1::NodeItem;
 use rand::rngs::StdRng;
 use rand::{Rng as _, SeedableRng as _};

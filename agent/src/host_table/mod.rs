@@ -8,7 +8,7 @@ pub(crate) mod record;
 
 pub(crate) use pinger::Pinger;
 
-use crate::echo::Echo;
+use crate::packet::echo::Echo;
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::view::NamespacedName;
 use record::Record;

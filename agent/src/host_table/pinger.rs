@@ -1,7 +1,7 @@
 //! Sends the echo requests that the [`HostTable`] asks for, and enters their replies.
 
 use super::HostTable;
-use crate::echo::{Echo, EchoSockets};
+use crate::packet::echo::{Echo, EchoSockets};
 use crate::runtime::timer::EPOCH;
 use fairlead_proto::lock::MutexExt as _;
 use std::sync::Mutex;

@@ -14,6 +14,7 @@
 pub mod arp;
 pub mod bpf;
 pub mod checksum;
+pub(crate) mod echo;
 pub mod ethernet;
 #[cfg(test)]
 pub mod fixtures;

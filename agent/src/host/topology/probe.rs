@@ -3,8 +3,8 @@
 //! The host sends them an echo request from its own address in that network. A reply shows that they do. Silence shows
 //! the opposite only if the same host answers an ordinary request, because it may be down or ignore ICMP.
 
-use crate::echo::{Echo, EchoSockets};
 use crate::kernel::linux::spawn_in_namespace;
+use crate::packet::echo::{Echo, EchoSockets};
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};

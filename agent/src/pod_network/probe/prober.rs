@@ -6,7 +6,7 @@ use super::round::{Response, Round};
 use super::station::{self, Heard, Station};
 use super::transport::{Outcome, Target};
 use super::{Applied, Context, catcher};
-use crate::echo::EchoSockets;
+use crate::packet::echo::EchoSockets;
 use crate::plan::Family;
 use crate::pod_network::plan::{Intent, Plan, Tunnel};
 use crate::runtime::last_error::LastError;

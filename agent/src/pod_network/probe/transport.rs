@@ -1,6 +1,6 @@
 //! Tests the way to other nodes with echo requests to their tunnels' addresses, small and of full size.
 
-use crate::echo::{Echo, EchoSockets};
+use crate::packet::echo::{Echo, EchoSockets};
 use crate::pod_network::plan::{MIN_IPV6_MTU, Plan, is_same_family};
 use std::net::IpAddr;
 
