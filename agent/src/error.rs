@@ -1,8 +1,8 @@
 //! Errors that prevent an agent from starting, or that stop it.
 
+use crate::cluster::view::store::StateError;
 use crate::kernel::KernelError;
 use crate::plan::InvalidPrefix;
-use crate::view::store::StateError;
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::tasks::Ended;
 

@@ -7,12 +7,12 @@
 //!
 //! Invariant: a port is open only while a Service in the view requests it.
 
-use crate::host_table::Verdicts;
+use crate::cluster::host_table::Verdicts;
+use crate::cluster::view::shared::{SharedView, Subscription};
+use crate::cluster::view::subscription::Interest;
 use crate::kernel::KernelError;
 use crate::kernel::linux::in_namespace;
 use crate::reconcile::status::Progress;
-use crate::view::shared::{SharedView, Subscription};
-use crate::view::subscription::Interest;
 use axum::Router;
 use axum::extract::State;
 use axum::http::{HeaderName, StatusCode, header};

@@ -11,6 +11,7 @@
 
 mod address_hook;
 pub mod announce;
+mod cluster;
 #[cfg(not(without_compat))]
 mod compat;
 pub mod config;
@@ -22,7 +23,6 @@ mod failover_timers;
 pub mod health;
 pub mod host;
 pub mod host_monitor;
-mod host_table;
 pub mod kernel;
 pub mod outlier;
 mod packet;
@@ -36,12 +36,10 @@ pub mod reconcile;
 mod reset;
 mod run;
 mod runtime;
-pub mod server_link;
 mod shared_table;
 pub mod shutdown;
 pub mod sync;
 mod traffic;
-pub mod view;
 pub mod workload;
 
 pub use address_hook::AddressHook;
@@ -58,6 +56,7 @@ pub use run::{cleanup, run, run_dns_standby, run_with};
 pub use traffic::TrafficHandle;
 
 // Other crates know these modules by their own names.
+pub use cluster::{server_link, view};
 pub use runtime::metrics;
 
 #[cfg(not(without_compat))]

@@ -4,12 +4,12 @@ use super::{AddressHook, CONNECTIONS, PROGRAM_TIMEOUT, Reply, Request, SOCKET, r
 use crate::announce::HookStatus;
 use crate::announce::assignments::Assignments;
 use crate::announce::role::replaces_dead_nodes;
+use crate::cluster::server_link::ServerLink;
+use crate::cluster::view::shared::SharedView;
+use crate::cluster::view::subscription::Interest;
 use crate::failover_timers::ownership::REPEAT_REPORT_INTERVAL;
 use crate::host::conditions::{ADDRESSES_ATTACHED, Reporter, affecting, failing};
 use crate::runtime::local_socket;
-use crate::server_link::ServerLink;
-use crate::view::shared::SharedView;
-use crate::view::subscription::Interest;
 use fairlead_proto::v1::agent_message::Kind;
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::{

@@ -7,8 +7,8 @@ use crate::announce::assignments::Assignments;
 use crate::announce::errors::ErrorLog;
 use crate::announce::interfaces::Interfaces;
 use crate::announce::responder::StandIn;
+use crate::cluster::view::shared::SharedView;
 use crate::host::StrictArp;
-use crate::view::shared::SharedView;
 use std::collections::BTreeSet;
 use std::path::Path;
 

@@ -38,15 +38,15 @@ mod takeover;
 mod unserved;
 pub(crate) mod watched;
 
+use crate::cluster::server_link::ServerLink;
+use crate::cluster::view::shared::SharedView;
 use crate::host::conditions::Reporter;
 use crate::kernel::KernelError;
 use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::{EventLoop, in_namespace};
 use crate::outlier::ClientFailures;
 use crate::reconcile::status::Progress;
-use crate::server_link::ServerLink;
 use crate::shared_table::SharedTable;
-use crate::view::shared::SharedView;
 use announcer::{Announcer, Outputs, Updates};
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::v1::FailoverSupport;

@@ -17,7 +17,7 @@ use crate::announce::role::{Freshness, Role};
 use crate::announce::segment::SegmentId;
 use crate::announce::signature::NodeId;
 use crate::announce::standby::{Hosts, Silent, Standby};
-use crate::host_table::HostTable;
+use crate::cluster::host_table::HostTable;
 use crate::packet::Mac;
 use crate::plan::Family;
 use fairlead_proto::mutant::{FailoverMutant, is_failover_on};

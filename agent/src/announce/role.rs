@@ -1,7 +1,7 @@
 //! What an assignment means for this node. Pure.
 
 use crate::announce::signature::{NodeId, Term};
-use crate::host_table::Verdicts;
+use crate::cluster::host_table::Verdicts;
 use fairlead_proto::v1::AddressAssignment;
 
 /// Whether an assignment can be relied on to be the servers' latest.

@@ -4,11 +4,11 @@
 //! node, or a client that has asked for an address. Neighbors get echo requests, and ARP or NDP only while those go
 //! unanswered, because switches limit the rate of ARP. Their kernels reply, so a stalled agent does not look dead.
 
+use crate::cluster::host_table::record::{MIN_PROBES, Record, Silence, TOLERANCE};
+use crate::cluster::host_table::{HostKey, HostTable};
 use crate::failover_timers::hosts::{
     GATEWAY_SETTLING, LOST_AFTER, OVERDUE_INTERVAL, SLOW_INTERVAL, URGENT_PERIOD, WATCH_INTERVAL,
 };
-use crate::host_table::record::{MIN_PROBES, Record, Silence, TOLERANCE};
-use crate::host_table::{HostKey, HostTable};
 use crate::packet::echo::Echo;
 use crate::plan::Family;
 use std::collections::{BTreeMap, VecDeque};

@@ -1,5 +1,6 @@
 //! Released items whose successors work differently, so that a new name is not enough.
 
+use crate::cluster::view::shared::SharedView;
 use crate::diagnostics::connectivity::plan::Attempt;
 use crate::diagnostics::inspect::Inspect;
 use crate::kernel::KernelError;
@@ -7,7 +8,6 @@ use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::{Ipvs, RouteSocket, in_namespace, sysctl};
 use crate::shared_table::SharedTable;
 use crate::traffic::CounterTables;
-use crate::view::shared::SharedView;
 use crate::workload::container::{self, Container};
 use crate::workload::desired::{self, DesiredPods, SourceStates, Workload};
 use crate::workload::local::LocalWorkloads;

@@ -63,7 +63,7 @@ impl crate::kernel::linux::Ipvs {
 #[doc(hidden)]
 impl crate::probe::ProbeController {
     pub fn new(
-        shared: std::sync::Arc<crate::view::shared::SharedView>,
+        shared: std::sync::Arc<crate::cluster::view::shared::SharedView>,
         reports: std::sync::Arc<crate::probe::pending_reports::PendingReports>,
         node_ip: std::net::IpAddr,
         (locals_receiver, bus): (crate::workload::LocalWorkloadsReceiver, crate::workload::systemd::Bus),
@@ -90,7 +90,7 @@ impl<P: crate::plan::plane::Plane> crate::reconcile::Reconciler<P> {
 }
 
 #[doc(hidden)]
-impl crate::view::shared::SharedView {
+impl crate::cluster::view::shared::SharedView {
     pub fn have(&self) -> (u64, Vec<u8>) {
         Self::revision_and_digest(self)
     }
@@ -116,7 +116,7 @@ impl crate::reconcile::status::AgentStatus {
 }
 
 #[doc(hidden)]
-impl crate::view::store::ViewStore {
+impl crate::cluster::view::store::ViewStore {
     pub fn write(&mut self, bytes: &[u8]) -> std::io::Result<()> {
         Self::write_snapshot(self, bytes)
     }
@@ -126,9 +126,9 @@ impl crate::view::store::ViewStore {
 impl crate::sync::SyncClient {
     pub fn new(
         (greeting, certificate): (crate::sync::Greeting, std::sync::Arc<crate::sync::certificate::NodeCertificate>),
-        shared: std::sync::Arc<crate::view::shared::SharedView>,
+        shared: std::sync::Arc<crate::cluster::view::shared::SharedView>,
         dataplane: std::sync::Arc<crate::diagnostics::queries::DataplaneQueries>,
-        (store, cluster): (crate::view::store::ViewStore, fairlead_proto::v1::Welcome),
+        (store, cluster): (crate::cluster::view::store::ViewStore, fairlead_proto::v1::Welcome),
     ) -> Self {
         Self::from_parts(greeting, certificate, shared, dataplane, store, cluster)
     }

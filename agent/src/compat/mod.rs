@@ -71,8 +71,8 @@ pub mod host_monitor {
 
     pub fn start(
         node_name: String,
-        shared: std::sync::Arc<crate::view::shared::SharedView>,
-        link: crate::server_link::ServerLink,
+        shared: std::sync::Arc<crate::cluster::view::shared::SharedView>,
+        link: crate::cluster::server_link::ServerLink,
         tasks: &mut fairlead_proto::tasks::Tasks,
         cancel: &tokio_util::sync::CancellationToken,
     ) -> Option<SilentHosts> {
@@ -151,7 +151,7 @@ pub mod reconcile {
 }
 
 pub mod shared {
-    pub use crate::view::shared::{ClusterFacts, PodChanges, SharedView as Shared};
+    pub use crate::cluster::view::shared::{ClusterFacts, PodChanges, SharedView as Shared};
 }
 
 pub mod standing {
@@ -159,7 +159,7 @@ pub mod standing {
 }
 
 pub mod state {
-    pub use crate::view::store::{
+    pub use crate::cluster::view::store::{
         SavedState as Loaded, StateError, ViewStore as Store, encode_snapshot as snapshot, is_in_use,
     };
 }

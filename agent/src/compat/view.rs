@@ -1,7 +1,7 @@
 //! The released methods of [`SharedView`] for particular consumers, each as a subscriber with a fixed ID.
 
-use crate::view::shared::{PodChanges, SharedView, SubscriberId};
-use crate::view::subscription::Interest;
+use crate::cluster::view::shared::{PodChanges, SharedView, SubscriberId};
+use crate::cluster::view::subscription::Interest;
 use fairlead_proto::view::{NodeView, ViewChanges};
 use tokio::sync::watch;
 

@@ -1,6 +1,7 @@
 //! Answers diagnostic queries about this node's data plane: the installed rules, the frontends that they serve,
 //! differences from the desired rules, packet traces, Service connectivity and name resolution.
 
+use crate::cluster::view::shared::SharedView;
 use crate::diagnostics::connectivity;
 use crate::diagnostics::inspect::{Inspect, PacketTraces};
 use crate::diagnostics::resolution;
@@ -10,7 +11,6 @@ use crate::plan::trace::{Packet, PacketTrace, TraceOutcome};
 use crate::plan::{Family, NodeFacts};
 use crate::reconcile::drift_reports::DriftReports;
 use crate::reconcile::status::Progress;
-use crate::view::shared::SharedView;
 use fairlead_proto::v1::{
     DataplaneAnswer, DataplaneFrontend, DataplaneQuery, ReachAnswer, ReachQuery, TraceAnswer, TraceEnd, TraceQuery,
     TraceStep, Traced as TracedWire,

@@ -2,10 +2,10 @@
 //!
 //! The agent and the standby share the file, so each starts with what the other learned while it was not running.
 
+use crate::cluster::view::records::{push_record, read_optional, take_record};
 use crate::config::Config;
 use crate::sync::certificate::NodeCertificate;
 use crate::sync::merge_servers;
-use crate::view::records::{push_record, read_optional, take_record};
 use fairlead_proto::fs::AtomicFile;
 use fairlead_proto::hangs;
 use fairlead_proto::simulation::spawn_blocking;

@@ -20,12 +20,12 @@ mod stream;
 
 pub use members::saved_members;
 
+use crate::cluster::view::store::read_cluster;
 use crate::config::{Config, DnsListen, DnsOptions, Mode};
 use crate::error::{AgentError, run_blocking};
 use crate::host::{self, DnsAddress};
 use crate::kernel::linux::{EventLoop, in_namespace};
 use crate::sync::certificate::NodeCertificate;
-use crate::view::store::read_cluster;
 use fairlead_proto::simulation;
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::v1::Welcome;

@@ -6,7 +6,7 @@
 //! Invariant: an update is appended only if everything before it was written.
 
 use super::receiver::{Applied, Receiver};
-use crate::view::records::{push_record, read_optional, take_record};
+use crate::cluster::view::records::{push_record, read_optional, take_record};
 use fairlead_proto::fs::AtomicFile;
 use fairlead_proto::hangs;
 use fairlead_proto::v1::{ZoneMessage, ZoneUpdate};

@@ -6,9 +6,9 @@
 //! Invariant: a lack of echo replies is suspicious only if the host used to send them. Any other host may have a
 //! firewall, so it is suspected only if its endpoints ignore connections too.
 
+use crate::cluster::host_table::record::{MAX_RTT, Record, TOLERANCE};
 use crate::failover_timers::host_monitor::{ELECTION_PERIOD, LATE_REPORT_INTERVAL, REPORT_PERIOD};
 use crate::failover_timers::hosts::{DEAD_AFTER, OVERDUE_INTERVAL, SILENT_AFTER, SLOW_INTERVAL, WATCH_INTERVAL};
-use crate::host_table::record::{MAX_RTT, Record, TOLERANCE};
 use std::time::Duration;
 
 /// Interval between probes to a host that has never responded, or not for [`REPORT_PERIOD`].

@@ -20,13 +20,13 @@ mod simulation;
 pub use check::check_host;
 pub(crate) use memory::Memory;
 
+use crate::cluster::server_link::ServerLink;
+use crate::cluster::view::shared::SharedView;
+use crate::cluster::view::subscription::Interest;
 use crate::failover_timers::hosts::WATCH_INTERVAL;
 use crate::host::conditions::{Reporter, is_examined};
 use crate::packet::echo::EchoSockets;
 use crate::runtime::timer::{EPOCH, Timer, next_beat};
-use crate::server_link::ServerLink;
-use crate::view::shared::SharedView;
-use crate::view::subscription::Interest;
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::view::NamespacedName;
 use host::{Connection, Target};

@@ -3,10 +3,10 @@
 //! All agents of a server must leave it quickly when its host dies, or they would miss the removal of its endpoints. And
 //! a host that the leader has found unreachable is dead for this node only if it stays so, and does not reply here either.
 
+use crate::cluster::host_table::HostTable;
+use crate::cluster::host_table::record::MAX_RTT;
 use crate::failover_timers::host_monitor::REPORT_PERIOD;
 use crate::failover_timers::hosts::{DEAD_AFTER, SLOW_INTERVAL, WATCH_INTERVAL};
-use crate::host_table::HostTable;
-use crate::host_table::record::MAX_RTT;
 use crate::packet::echo::Echo;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -4,9 +4,9 @@
 //! *witnesses* elsewhere in the ring, and suspects no further hosts until it gets a reply.
 
 use super::host::RETRY_INTERVAL;
+use crate::cluster::host_table::HostTable;
 use crate::failover_timers::host_monitor::REPORT_PERIOD;
 use crate::failover_timers::hosts::SILENT_AFTER;
-use crate::host_table::HostTable;
 use std::net::IpAddr;
 use std::time::Duration;
 

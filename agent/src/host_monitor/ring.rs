@@ -9,9 +9,9 @@
 use super::host::{Connection, DueReport, Host, RETRY_INTERVAL, Target};
 use super::memory::Remembered;
 use super::own_link::OwnLink;
+use crate::cluster::host_table::{HostTable, Verdicts};
 use crate::failover_timers::host_monitor::{ELECTION_PERIOD, REPORT_SPACING};
 use crate::failover_timers::hosts::{OVERDUE_INTERVAL, SLOW_INTERVAL, WATCH_INTERVAL};
-use crate::host_table::{HostTable, Verdicts};
 use crate::packet::echo::Echo;
 use fairlead_proto::v1::NodeItem;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,7 +22,7 @@ use std::time::Duration;
 /// Number of live successors that a node watches.
 const WATCHED: usize = 2;
 /// Maximum number of successors that a node knows, and so the longest run of dead hosts that it can report.
-const MAX_SUCCESSORS: usize = crate::server_link::MAX_SUSPICIONS;
+const MAX_SUCCESSORS: usize = crate::cluster::server_link::MAX_SUSPICIONS;
 /// After a run of at least [`WATCHED`] failed hosts, this many times as many are probed at once.
 const LOOKAHEAD: usize = 6;
 /// Interval between probes to the nearest successor, while its replies are on time. The second, which the nearest

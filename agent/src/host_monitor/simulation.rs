@@ -2,7 +2,7 @@
 
 use super::host::{Connection, Target};
 use super::ring::{Ring, Successor, successors, witnesses};
-use crate::host_table::HostTable;
+use crate::cluster::host_table::HostTable;
 use crate::packet::echo::Echo;
 use fairlead_proto::v1::NodeItem;
 use rand::rngs::StdRng;

@@ -40,13 +40,13 @@ mod traffic;
 pub(crate) use client_failures::ClientFailures;
 pub use ejections::Ejections;
 
+use crate::cluster::server_link::ServerLink;
+use crate::cluster::view::shared::SharedView;
 use crate::kernel::KernelError;
 use crate::kernel::keeper;
 use crate::kernel::linux::{EventLoop, in_namespace};
 use crate::plan::host::OUTLIER_TABLE;
-use crate::server_link::ServerLink;
 use crate::shared_table::SharedTable;
-use crate::view::shared::SharedView;
 use fairlead_proto::tasks::Tasks;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;

@@ -54,15 +54,15 @@ mod verdict;
 mod wire;
 
 use crate::announce::watched::AddressChannels;
+use crate::cluster::server_link::ServerLink;
+use crate::cluster::view::shared::SharedView;
 use crate::host::conditions::Reporter;
 use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::EventLoop;
 use crate::outlier::ClientFailures;
 use crate::plan::NodeFacts;
 use crate::reconcile::status::Progress;
-use crate::server_link::ServerLink;
 use crate::shared_table::SharedTable;
-use crate::view::shared::SharedView;
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::v1::{PathAnswer, PathQuery, PathReport};
 pub(crate) use prober::register_metrics;

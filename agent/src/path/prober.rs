@@ -17,12 +17,12 @@ use super::verdict::{self, Failure, Fault, Finding, LARGE_BURST, SMALL_BURST, Ta
 use super::wire::Wire;
 use crate::announce::interfaces::Interfaces;
 use crate::announce::watched::WatchedAddress;
+use crate::cluster::view::shared::{SharedView, Subscription};
+use crate::cluster::view::subscription::Interest;
 use crate::failover_timers::path::{FRESH, GRACE};
 use crate::packet::Mac;
 use crate::plan::NodeFacts;
 use crate::reconcile::status::Progress;
-use crate::view::shared::{SharedView, Subscription};
-use crate::view::subscription::Interest;
 use fairlead_proto::v1::PathKind;
 use fairlead_proto::view::{NamespacedName, ViewChanges};
 use futures::future::join_all;

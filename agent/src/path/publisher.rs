@@ -2,9 +2,9 @@
 
 use super::condition::Condition;
 use super::failing::Failing;
+use crate::cluster::server_link::ServerLink;
 use crate::host::conditions::{Reporter, SERVICE_PATH};
 use crate::runtime::disk_worker::DISK_WAIT;
-use crate::server_link::ServerLink;
 use fairlead_proto::v1::agent_message::Kind;
 use fairlead_proto::v1::{HostCondition, HostConditionState};
 use std::io;

@@ -6,12 +6,12 @@ use super::plan::{self, Intent};
 use super::probe::{self, Applied};
 use super::second_networks::{self, SecondAddresses};
 use super::{Options, bridges, report};
+use crate::cluster::view::shared::{SharedView, Subscription};
+use crate::cluster::view::subscription::Interest;
 use crate::host::conditions::Reporter;
 use crate::kernel::linux::spawn_in_namespace;
 use crate::kernel::network::Network;
 use crate::runtime::last_error::LastError;
-use crate::view::shared::{SharedView, Subscription};
-use crate::view::subscription::Interest;
 use crate::workload::containers::link::EngineLink;
 use crate::workload::containers::networks::EngineNetworks;
 use fairlead_proto::lock::MutexExt as _;
@@ -236,7 +236,7 @@ async fn wait_for_drift(namespace: Option<PathBuf>, installer: Arc<Mutex<Install
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::view::shared::ClusterFacts;
+    use crate::cluster::view::shared::ClusterFacts;
     use fairlead_proto::view::NodeView;
 
     #[tokio::test]

@@ -2,9 +2,9 @@
 
 use super::enforcer::Enforcer;
 use super::saved::{self, LIFTED_FILE, Saved};
+use crate::cluster::view::store;
 use crate::kernel::catalog::POLICY_TABLE;
 use crate::kernel::keeper::{Inventory, remove_tables};
-use crate::view::store;
 use std::io;
 use std::path::{Path, PathBuf};
 

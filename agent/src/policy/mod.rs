@@ -33,13 +33,13 @@ pub(crate) use enforcer::sample_tables;
 #[cfg(test)]
 pub(crate) use fixed_chains::all_tables;
 
+use crate::cluster::view::shared::SharedView;
 use crate::host::conditions::Reporter;
 use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::EventLoop;
 use crate::kernel::network::Network;
 use crate::plan::NodeFacts;
 use crate::reconcile::status::Progress;
-use crate::view::shared::SharedView;
 use crate::workload::discovered::Discovered;
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::v1::{DenialQuery, DenialReport};

@@ -2,7 +2,7 @@
 
 use super::compiler::model::{Bridges, parse_all};
 use super::guard::Attachment;
-use crate::view::records::{push_record, read_optional, take_record};
+use crate::cluster::view::records::{push_record, read_optional, take_record};
 use crate::workload::boot_id;
 use fairlead_proto::fs::AtomicFile;
 use fairlead_proto::v1::PolicyPod;

@@ -11,17 +11,17 @@ mod exec;
 mod http;
 /// The readiness reports of this node's pods.
 pub mod pending_reports {
-    pub use crate::view::pending_reports::PendingReports;
+    pub use crate::cluster::view::pending_reports::PendingReports;
 }
 mod pod;
 mod schedule;
 mod starvation;
 mod tls;
 
+use crate::cluster::view::shared::SharedView;
+use crate::cluster::view::subscription::Interest;
 use crate::kernel::linux::EventLoop;
 use crate::probe::pending_reports::PendingReports;
-use crate::view::shared::SharedView;
-use crate::view::subscription::Interest;
 use crate::workload::LocalWorkloadsReceiver;
 use crate::workload::local::LocalWorkloads;
 use crate::workload::probe_link::{Declarations, ProbeLink};

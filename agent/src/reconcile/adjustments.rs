@@ -9,7 +9,7 @@
 //! - A *recovered* endpoint is one of this node whose probes pass again, while no server can record that. It ranks like
 //!   a terminating one, and so before those on silent hosts.
 
-use crate::host_table::Verdicts;
+use crate::cluster::host_table::Verdicts;
 use crate::plan::closing::ClosingServices;
 use crate::plan::release::ReleasedEndpoints;
 use crate::plan::slow_start::SlowStartTracker;

@@ -4,13 +4,13 @@
 //! node's facts. Only a full sync, which compares the kernel with the desired rules, rewrites them. Clearing `in_sync`
 //! requests one.
 
+use crate::cluster::view::shared::ClusterFacts;
 use crate::host::Invalidated;
 use crate::plan::compile::ServiceAdjuster;
 use crate::plan::{Desired, KernelUpdate, Plane, compile};
 use crate::reconcile::Reconciler;
 use crate::reconcile::kernel_update::PendingUpdate;
 use crate::runtime::metrics::now;
-use crate::view::shared::ClusterFacts;
 use fairlead_proto::view::{NamespacedName, NodeView, ViewChanges};
 use std::borrow::Cow;
 use std::collections::BTreeSet;

@@ -129,7 +129,7 @@ impl AgentStatus {
 /// The reconciler's progress in programming the kernel.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Progress {
-    /// Version of the view (see [`SharedView::publish`](crate::view::shared::SharedView::publish)) that was last
+    /// Version of the view (see [`SharedView::publish`](crate::cluster::view::shared::SharedView::publish)) that was last
     /// applied or attempted.
     pub version: u64,
     /// The latest revision that was programmed successfully.

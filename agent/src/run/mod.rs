@@ -14,6 +14,8 @@ mod policy;
 mod startup;
 mod workloads;
 
+use crate::cluster::view::store;
+use crate::cluster::view::store::ViewStore;
 use crate::config::{Config, DnsListen, Mode, RunOptions};
 use crate::dns::{self, NodeDns};
 use crate::error::{AgentError, run_blocking};
@@ -24,8 +26,6 @@ use crate::kernel::linux::{Iptables, Ipvs, Nftables};
 use crate::kernel::prefix_history::PrefixHistory;
 use crate::plan::{ChainNames, HostFacts, IptablesPlane, IpvsPlane, NftablesPlane, NodeFacts};
 use crate::sync::certificate::NodeCertificate;
-use crate::view::store;
-use crate::view::store::ViewStore;
 use crate::{announce, host, sync};
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::tasks::Tasks;

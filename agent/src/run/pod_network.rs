@@ -1,10 +1,10 @@
 //! Sets up the pod network's task.
 
+use crate::cluster::view::shared::SharedView;
 use crate::config::{Config, RunOptions};
 use crate::host::Host;
 use crate::kernel::keeper::Inventory;
 use crate::pod_network::{Inputs, Options, PodNetwork, Probes};
-use crate::view::shared::SharedView;
 use crate::workload::containers::link::EngineLink;
 use std::sync::Arc;
 

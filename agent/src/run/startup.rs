@@ -5,6 +5,8 @@
 //! to the sync task.
 
 use super::{failover, modes, node_ips, pod_network, policy, workloads};
+use crate::cluster::view::shared::{ClusterFacts, SharedView};
+use crate::cluster::view::store::{SavedState, ViewStore};
 use crate::config::{Config, RunOptions};
 use crate::diagnostics::inspect::{Inspector, WithInventory};
 use crate::diagnostics::queries::DataplaneQueries;
@@ -24,8 +26,6 @@ use crate::reconcile::status::Progress;
 use crate::sync::certificate::NodeCertificate;
 use crate::sync::local_diagnosis;
 use crate::sync::{Greeting, SyncClient, new_run_id};
-use crate::view::shared::{ClusterFacts, SharedView};
-use crate::view::store::{SavedState, ViewStore};
 use crate::workload::containers::link::EngineLink;
 use crate::workload::systemd::Bus;
 use crate::{reset, shutdown};

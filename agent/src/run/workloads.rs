@@ -1,11 +1,11 @@
 //! Starts workload discovery and the hold socket.
 
+use crate::cluster::view::shared::SharedView;
 use crate::config::Config;
 use crate::dns::container_names;
 use crate::error::AgentError;
 use crate::host::Host;
 use crate::sync::SyncClient;
-use crate::view::shared::SharedView;
 use crate::workload::containers::link::EngineLink;
 use crate::workload::containers::permission;
 use crate::workload::discovered::Discovered;

@@ -12,7 +12,7 @@ mod reason;
 
 pub use reason::{StopReason, ask_systemd};
 
-use crate::server_link::ServerLink;
+use crate::cluster::server_link::ServerLink;
 use crate::workload::systemd::Bus;
 use fairlead_proto::v1::Leave;
 use tokio::sync::watch;

@@ -7,9 +7,9 @@
 //! valid yet, and the node uses the previous one to renew again.
 
 use super::contact::ServerContact;
+use crate::cluster::view::store::read_cluster;
 use crate::config::{Config, Security};
 use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
-use crate::view::store::read_cluster;
 use fairlead_proto::enroll::{self, EnrollError};
 use fairlead_proto::fs::write_private_for;
 use fairlead_proto::lock::MutexExt as _;

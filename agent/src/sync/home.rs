@@ -3,8 +3,8 @@
 //! The nodes take the members in turn, in the order of their names, which gives each its home. An agent that has lost a
 //! stream returns there once that server is ready. One that never has stays where it is.
 
+use crate::cluster::view::shared::SharedView;
 use crate::sync::certificate::NodeCertificate;
-use crate::view::shared::SharedView;
 use fairlead_proto::tls::SERVER_NAME;
 use std::ops::Range;
 use std::sync::Arc;

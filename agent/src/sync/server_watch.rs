@@ -4,8 +4,8 @@
 //! connection to it, which gets no response within a time window. A check starts when this node suspects any host of
 //! being down.
 
+use crate::cluster::host_table::HostTable;
 use crate::host_monitor::SilentHosts;
-use crate::host_table::HostTable;
 use fairlead_proto::host_check::connect_to_endpoints;
 use fairlead_proto::v1::{FailoverSupport, HostSuspicion};
 use futures::future::BoxFuture;

@@ -11,8 +11,8 @@ mod containers;
 
 pub use containers::{ContainerAction, ContainerHold, ContainerSelector};
 
-use crate::view::shared::SharedView;
-use crate::view::subscription::Interest;
+use crate::cluster::view::shared::SharedView;
+use crate::cluster::view::subscription::Interest;
 use crate::workload::LocalWorkloadsReceiver;
 use crate::workload::containers::link::EngineLink;
 use crate::workload::local::{LocalWorkload, LocalWorkloads};

@@ -30,9 +30,9 @@ pub mod unit_section;
 pub mod units;
 mod write;
 
+use crate::cluster::view::shared::{SharedView, Subscription};
+use crate::cluster::view::subscription::Interest;
 use crate::plan::published::PublishedPort;
-use crate::view::shared::{SharedView, Subscription};
-use crate::view::subscription::Interest;
 pub(crate) use containers::departures::ContainerHost;
 use containers::departures::{DepartureWatch, Departures};
 use containers::link::{EngineLink, Inventory};

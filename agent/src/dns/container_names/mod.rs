@@ -6,11 +6,11 @@
 
 mod clashes;
 
+use crate::cluster::view::shared::SharedView;
+use crate::cluster::view::subscription::Interest;
 use crate::host::conditions::{Reporter, SERVICE_NAMES_VISIBLE};
 use crate::pod_network::EngineNetwork;
 use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
-use crate::view::shared::SharedView;
-use crate::view::subscription::Interest;
 use crate::workload::containers::link::EngineLink;
 use crate::workload::containers::networks::NameSettings;
 use clashes::{HostSearch, Neighbors};

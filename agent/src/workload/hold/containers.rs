@@ -9,7 +9,7 @@
 //! - No request takes over the hold of a running command. The hold would end with that request, before the command.
 
 use super::{AVAILABILITY_TIMEOUT, HoldContext, MAX_LINE_BYTES, MAX_TIMEOUT, SHUTTING_DOWN, Transition, exchange};
-use crate::view::subscription::Interest;
+use crate::cluster::view::subscription::Interest;
 use crate::workload::containers::link::{EngineLink, Hold, Inventories, Inventory, ListedContainer, Requests};
 use fairlead_proto::model::workload::WorkloadAnnotations;
 use fairlead_proto::v1::Pod;

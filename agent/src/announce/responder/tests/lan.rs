@@ -8,7 +8,7 @@ use crate::announce::responder::{Observed, Responder};
 use crate::announce::role::Freshness;
 use crate::announce::signature::{Fitness, NodeId};
 use crate::announce::standby::{self, Hosts};
-use crate::host_table::HostTable;
+use crate::cluster::host_table::HostTable;
 use crate::packet::Mac;
 use crate::packet::echo::Echo;
 use fairlead_proto::v1::{AddressAssignment, FormerOwner};

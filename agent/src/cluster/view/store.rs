@@ -6,7 +6,7 @@
 //! Invariant: the log holds complete updates that follow the snapshot. After a failed write it stays closed until a new
 //! snapshot replaces it.
 
-use crate::view::records::{CHECKSUM_BYTES, push_record, read_optional, take_record};
+use crate::cluster::view::records::{CHECKSUM_BYTES, push_record, read_optional, take_record};
 use fairlead_proto::fs::AtomicFile;
 use fairlead_proto::v1::{NodeDelta, Welcome};
 use fairlead_proto::view::NodeView;

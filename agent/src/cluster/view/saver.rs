@@ -2,9 +2,9 @@
 //!
 //! While a write is overdue, later updates queue up behind it. If there are too many, one snapshot replaces them.
 
+use crate::cluster::view::shared::SharedView;
+use crate::cluster::view::store::{ViewStore, encode_snapshot};
 use crate::runtime::disk_worker::DISK_WAIT;
-use crate::view::shared::SharedView;
-use crate::view::store::{ViewStore, encode_snapshot};
 use fairlead_proto::hangs;
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::simulation::spawn_blocking;

@@ -2,10 +2,10 @@
 //!
 //! Invariant: readers see all parts of an update or none. Revision 0 means that there is no view to act on.
 
-use crate::host_table::{HostTable, Pinger};
+use crate::cluster::host_table::{HostTable, Pinger};
+use crate::cluster::view::pending_reports::PendingReports;
+use crate::cluster::view::subscription::{Interest, Subscriber};
 use crate::plan::NodeFacts;
-use crate::view::pending_reports::PendingReports;
-use crate::view::subscription::{Interest, Subscriber};
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::{NodeDelta, Pod, Welcome};
 use fairlead_proto::view::{FoldError, NamespacedName, NodeView, PolicyView, ViewChanges};
@@ -273,7 +273,7 @@ impl Subscription {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::view::subscription::MAX_EXTRA_NAMES;
+    use crate::cluster::view::subscription::MAX_EXTRA_NAMES;
 
     /// Returns a view at revision 1.
     fn published_view() -> Arc<SharedView> {
