@@ -1,8 +1,8 @@
 //! The agent's configuration.
 
-use crate::reconcile::status::AgentStatus;
+use crate::services::reconcile::status::AgentStatus;
+use crate::services::traffic::TrafficHandle;
 use crate::shutdown::StopHandle;
-use crate::traffic::TrafficHandle;
 use crate::workload::Settings;
 use fairlead_proto::token::JoinToken;
 use ipnet::IpNet;

@@ -20,11 +20,9 @@ mod dns;
 mod error;
 #[path = "../../proto/failover_timers.rs"]
 mod failover_timers;
-pub mod health;
 pub mod host;
 pub mod host_monitor;
 pub mod kernel;
-pub mod outlier;
 mod packet;
 #[path = "../packet_path.rs"]
 mod packet_path;
@@ -32,14 +30,11 @@ mod path;
 mod pod_network;
 mod policy;
 pub mod probe;
-pub mod reconcile;
-mod reset;
 mod run;
 mod runtime;
-mod shared_table;
+mod services;
 pub mod shutdown;
 pub mod sync;
-mod traffic;
 pub mod workload;
 
 pub use address_hook::AddressHook;
@@ -53,11 +48,12 @@ pub use policy::HostPolicy;
 pub use run::feature_trial::unsupported_features;
 pub use run::modes::{clean, resolve as resolve_mode};
 pub use run::{cleanup, run, run_dns_standby, run_with};
-pub use traffic::TrafficHandle;
+pub use services::traffic::TrafficHandle;
 
 // Other crates know these modules by their own names.
 pub use cluster::{server_link, view};
 pub use runtime::metrics;
+pub use services::{health_check_port as health, outlier, reconcile};
 
 #[cfg(not(without_compat))]
 #[doc(hidden)]

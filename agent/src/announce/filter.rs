@@ -10,7 +10,7 @@ use crate::kernel::catalog::{HANDOFF_CHAINS, POOLS_TABLE};
 use crate::kernel::keeper::{self, ChainKeeper, Inventory, Schedule, Status, TableFamily, TableKeeper};
 use crate::kernel::linux::{run, sysctl};
 use crate::plan::Family;
-use crate::shared_table::SharedTable;
+use crate::services::shared_table::SharedTable;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;

@@ -29,12 +29,12 @@ impl crate::sync::certificate::NodeCertificate {
 #[doc(hidden)]
 impl crate::diagnostics::queries::DataplaneQueries {
     pub fn answer(&self, query: &fairlead_proto::v1::DataplaneQuery) -> fairlead_proto::v1::DataplaneAnswer {
-        Self::answer_with_ejections(self, query, &crate::outlier::Ejections::default())
+        Self::answer_with_ejections(self, query, &crate::services::outlier::Ejections::default())
     }
 }
 
 #[doc(hidden)]
-impl crate::reconcile::drift_reports::DriftReports {
+impl crate::services::reconcile::drift_reports::DriftReports {
     pub fn note(&self, names: Vec<String>, count: u64) {
         Self::record(self, names, count)
     }
@@ -73,15 +73,15 @@ impl crate::probe::ProbeController {
 }
 
 #[doc(hidden)]
-impl<P: crate::plan::plane::Plane> crate::reconcile::Reconciler<P> {
+impl<P: crate::plan::plane::Plane> crate::services::reconcile::Reconciler<P> {
     pub fn watched(
         self,
-        read_requests: tokio::sync::mpsc::Receiver<crate::reconcile::consistent_read::ReadRequest<P>>,
-        drift_reports: std::sync::Arc<crate::reconcile::drift_reports::DriftReports>,
+        read_requests: tokio::sync::mpsc::Receiver<crate::services::reconcile::consistent_read::ReadRequest<P>>,
+        drift_reports: std::sync::Arc<crate::services::reconcile::drift_reports::DriftReports>,
     ) -> Self {
         Self::with_diagnostics(self, read_requests, drift_reports)
     }
-    pub fn tells(self, status: std::sync::Arc<crate::reconcile::status::AgentStatus>) -> Self {
+    pub fn tells(self, status: std::sync::Arc<crate::services::reconcile::status::AgentStatus>) -> Self {
         Self::with_status(self, status)
     }
     pub fn audit_every(self, interval: std::time::Duration) -> Self {
@@ -106,7 +106,7 @@ impl crate::cluster::view::shared::SharedView {
 }
 
 #[doc(hidden)]
-impl crate::reconcile::status::AgentStatus {
+impl crate::services::reconcile::status::AgentStatus {
     pub async fn turns(&self) -> bool {
         Self::is_alive(self).await
     }
@@ -139,7 +139,7 @@ impl crate::sync::SyncClient {
     ) -> Self {
         Self::with_workloads(self, report, channel)
     }
-    pub fn tells(self, status: std::sync::Arc<crate::reconcile::status::AgentStatus>) -> Self {
+    pub fn tells(self, status: std::sync::Arc<crate::services::reconcile::status::AgentStatus>) -> Self {
         Self::with_status(self, status)
     }
     pub fn book(&self) -> std::sync::Arc<crate::probe::pending_reports::PendingReports> {
@@ -148,8 +148,8 @@ impl crate::sync::SyncClient {
 }
 
 #[doc(hidden)]
-impl<P: crate::plan::plane::Plane> crate::reconcile::consistent_read::ActiveReads<P> {
-    pub async fn asked(&mut self) -> crate::reconcile::consistent_read::ReadRequest<P> {
+impl<P: crate::plan::plane::Plane> crate::services::reconcile::consistent_read::ActiveReads<P> {
+    pub async fn asked(&mut self) -> crate::services::reconcile::consistent_read::ReadRequest<P> {
         Self::next_request(self).await
     }
     pub fn executed(&mut self, ops: &[P::Op]) {
@@ -160,7 +160,7 @@ impl<P: crate::plan::plane::Plane> crate::reconcile::consistent_read::ActiveRead
     }
     pub fn answer(
         &mut self,
-        request: crate::reconcile::consistent_read::ReadRequest<P>,
+        request: crate::services::reconcile::consistent_read::ReadRequest<P>,
         desired: Option<&crate::plan::compile::Desired<P>>,
         revision: u64,
     ) {
@@ -237,7 +237,7 @@ impl crate::workload::report::WorkloadReporter {
 // Released with these traits, which newer private fields lack.
 impl std::panic::UnwindSafe for crate::host::Options {}
 impl std::panic::RefUnwindSafe for crate::host::Options {}
-impl std::panic::UnwindSafe for crate::outlier::Ejections {}
-impl std::panic::RefUnwindSafe for crate::outlier::Ejections {}
+impl std::panic::UnwindSafe for crate::services::outlier::Ejections {}
+impl std::panic::RefUnwindSafe for crate::services::outlier::Ejections {}
 impl std::panic::UnwindSafe for crate::sync::certificate::NodeCertificate {}
 impl std::panic::RefUnwindSafe for crate::sync::certificate::NodeCertificate {}

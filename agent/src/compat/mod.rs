@@ -12,7 +12,7 @@ pub mod announce {
     use crate::announce::{Context, DEFAULT_PACKETS_PER_SECOND, Options, start_with};
     use crate::host::conditions::Reporter;
     use crate::kernel::keeper::Inventory;
-    use crate::shared_table::SharedTable;
+    use crate::services::shared_table::SharedTable;
     use fairlead_proto::tasks::Tasks;
     use fairlead_proto::v1::FailoverSupport;
     use tokio::sync::watch;
@@ -52,17 +52,17 @@ pub mod diagnostics {
             view: &fairlead_proto::view::NodeView,
             facts: &crate::plan::NodeFacts,
         ) -> Vec<(fairlead_proto::v1::DataplaneFrontend, crate::plan::trace::Packet)> {
-            crate::diagnostics::queries::frontends_after(&crate::outlier::Ejections::default(), view, facts)
+            crate::diagnostics::queries::frontends_after(&crate::services::outlier::Ejections::default(), view, facts)
         }
     }
 }
 
 pub mod drift {
-    pub use crate::reconcile::drift_reports::{DriftReports as Drifts, MAX_NAMES as NAMES};
+    pub use crate::services::reconcile::drift_reports::{DriftReports as Drifts, MAX_NAMES as NAMES};
 }
 
 pub mod health {
-    pub use crate::health::health_check_port as check;
+    pub use crate::services::health_check_port::health_check_port as check;
 }
 
 pub mod host_monitor {
@@ -98,12 +98,12 @@ pub mod kernel {
 
 pub mod outlier {
     pub fn start(
-        context: crate::outlier::Context,
+        context: crate::services::outlier::Context,
         tasks: &mut fairlead_proto::tasks::Tasks,
         cancel: &tokio_util::sync::CancellationToken,
     ) {
-        let shared_table = crate::shared_table::SharedTable::standalone(context.mode);
-        crate::outlier::start_with(context, shared_table, tasks, cancel);
+        let shared_table = crate::services::shared_table::SharedTable::standalone(context.mode);
+        crate::services::outlier::start_with(context, shared_table, tasks, cancel);
     }
 }
 
@@ -146,8 +146,8 @@ pub mod reach {
 
 pub mod reconcile {
     pub use crate::kernel::DRIFT_CHECK_INTERVAL as AUDIT_EVERY;
-    pub use crate::reconcile::Reconciler as Reconcile;
-    pub use crate::reconcile::status::Progress;
+    pub use crate::services::reconcile::Reconciler as Reconcile;
+    pub use crate::services::reconcile::status::Progress;
 }
 
 pub mod shared {
@@ -155,7 +155,7 @@ pub mod shared {
 }
 
 pub mod standing {
-    pub use crate::reconcile::status::{AgentStatus as Standing, MAX_BUSY_TIME as LONGEST_WORK};
+    pub use crate::services::reconcile::status::{AgentStatus as Standing, MAX_BUSY_TIME as LONGEST_WORK};
 }
 
 pub mod state {
@@ -174,7 +174,7 @@ pub mod tasks {
 }
 
 pub mod witness {
-    pub use crate::reconcile::consistent_read::{
+    pub use crate::services::reconcile::consistent_read::{
         ActiveReads as Witnesses, DesiredSnapshot as Should, KernelReader as Reader, ReadError as Unread,
         ReadRequest as Ask,
     };

@@ -6,7 +6,7 @@ use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::in_namespace;
 use crate::plan::trace::{Packet, PacketTrace};
 use crate::plan::{DiffStyle, NodeFacts, Plane};
-use crate::reconcile::consistent_read::{KernelReader, ReadError};
+use crate::services::reconcile::consistent_read::{KernelReader, ReadError};
 use fairlead_proto::v1::DataplaneDiff;
 use std::collections::BTreeSet;
 use std::path::PathBuf;

@@ -5,12 +5,12 @@ use crate::cluster::view::shared::SharedView;
 use crate::diagnostics::connectivity;
 use crate::diagnostics::inspect::{Inspect, PacketTraces};
 use crate::diagnostics::resolution;
-use crate::outlier::Ejections;
 use crate::plan::service::{Backend, PortPlan, Protocol, plan_ports};
 use crate::plan::trace::{Packet, PacketTrace, TraceOutcome};
 use crate::plan::{Family, NodeFacts};
-use crate::reconcile::drift_reports::DriftReports;
-use crate::reconcile::status::Progress;
+use crate::services::outlier::Ejections;
+use crate::services::reconcile::drift_reports::DriftReports;
+use crate::services::reconcile::status::Progress;
 use fairlead_proto::v1::{
     DataplaneAnswer, DataplaneFrontend, DataplaneQuery, ReachAnswer, ReachQuery, TraceAnswer, TraceEnd, TraceQuery,
     TraceStep, Traced as TracedWire,

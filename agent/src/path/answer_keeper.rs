@@ -4,7 +4,7 @@ use crate::announce::interfaces::Interfaces;
 use crate::kernel::catalog::PROBES_CHAINS;
 use crate::kernel::keeper::{self, ChainKeeper, Inventory, Schedule, Status};
 use crate::plan::Family;
-use crate::shared_table::{SharedTable, probe_answers};
+use crate::services::shared_table::{SharedTable, probe_answers};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::sync::watch;

@@ -22,7 +22,7 @@ use crate::cluster::view::subscription::Interest;
 use crate::failover_timers::path::{FRESH, GRACE};
 use crate::packet::Mac;
 use crate::plan::NodeFacts;
-use crate::reconcile::status::Progress;
+use crate::services::reconcile::status::Progress;
 use fairlead_proto::v1::PathKind;
 use fairlead_proto::view::{NamespacedName, ViewChanges};
 use futures::future::join_all;

@@ -13,7 +13,7 @@ use crate::packet_path::stages::{self, Stage};
 use crate::plan::Family;
 use crate::plan::host::DNS_ADDRESS;
 use crate::plan::nftables::set::family_name;
-use crate::traffic::denied;
+use crate::services::traffic::denied;
 use fairlead_proto::model::pod_network::{VXLAN_PORT, WIREGUARD_PORT};
 use fairlead_proto::model::policy::Direction;
 use ipnet::IpNet;

@@ -39,7 +39,7 @@ use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::EventLoop;
 use crate::kernel::network::Network;
 use crate::plan::NodeFacts;
-use crate::reconcile::status::Progress;
+use crate::services::reconcile::status::Progress;
 use crate::workload::discovered::Discovered;
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::v1::{DenialQuery, DenialReport};

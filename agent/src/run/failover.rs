@@ -2,14 +2,19 @@
 //! The connection counters start here too, because they share a table with these tasks.
 
 use super::workloads::Discovery;
+use crate::address_hook;
+use crate::announce;
 use crate::config::{Config, RunOptions};
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::error::AgentError;
 use crate::host::conditions::Reporter;
+use crate::host_monitor;
 use crate::kernel::keeper::Inventory;
-use crate::shared_table::SharedTable;
+use crate::path;
+use crate::services::outlier;
+use crate::services::shared_table::SharedTable;
+use crate::services::traffic;
 use crate::sync::Failover;
-use crate::{address_hook, announce, host_monitor, outlier, path, traffic};
 use fairlead_proto::tasks::Tasks;
 use std::ops::RangeInclusive;
 use tokio_util::sync::CancellationToken;

@@ -2,7 +2,9 @@
 
 use crate::kernel::keeper::{Table, TableFamily, TableId};
 use crate::kernel::linux::run;
-use crate::{pod_network, policy, shared_table};
+use crate::pod_network;
+use crate::policy;
+use crate::services::shared_table;
 
 /// Returns each feature whose rules this host refuses, with the error. It changes nothing, needs `CAP_NET_ADMIN`, and
 /// blocks.

@@ -6,9 +6,9 @@
 
 use super::certificate::NodeCertificate;
 use crate::diagnostics::queries::DataplaneQueries;
-use crate::outlier::Ejections;
 use crate::path::Paths;
-use crate::reconcile::status::AgentStatus;
+use crate::services::outlier::Ejections;
+use crate::services::reconcile::status::AgentStatus;
 use crate::workload::report::WorkloadReporter;
 use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::internal::v1::LocalDiagnosis;

@@ -9,10 +9,10 @@
 use super::Failover;
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::host_monitor::check_host;
-use crate::outlier::Ejections;
 use crate::path::Paths;
 use crate::policy::PolicyHandle;
-use crate::traffic::TrafficHandle;
+use crate::services::outlier::Ejections;
+use crate::services::traffic::TrafficHandle;
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::tasks::output_or_log;
 use fairlead_proto::v1::{

@@ -11,7 +11,7 @@
 //! If the kernel refuses an update, the agent sends `Failed`, which also lets the server send the next one. The
 //! reconcile loop keeps retrying, and `Applied` follows when it succeeds.
 
-use crate::reconcile::status::Progress;
+use crate::services::reconcile::status::Progress;
 use crate::sync::StreamEnd;
 use fairlead_proto::trace;
 use fairlead_proto::v1::{AgentMessage, Applied, Failed, NodeDelta, agent_message};

@@ -1,0 +1,134 @@
+//! Puts the features' rules together, and plans the base chains that lead to them. Pure.
+
+use super::{handshakes, probe_answers};
+use crate::kernel::keeper::{Set, Table, TableChain, match_service_flow};
+use crate::packet_path::stages;
+use crate::plan::Family;
+use crate::plan::nftables::set::family_name;
+use crate::services::traffic::{Scope, counting_rules};
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+
+/// The name of the set that has [`Layout::pool_addresses`].
+pub(super) const POOL_ADDRESSES: &str = "pool-addresses";
+/// The first rule of each base chain. A connection is assured after its handshake.
+const ESTABLISHED: &str = "ct status assured accept";
+/// The hooks at which a packet is translated.
+const ENTRY_HOOKS: [&str; 2] = ["prerouting", "output"];
+
+/// What the table of one family is planned from, besides the counters' scope.
+#[derive(Clone)]
+pub(super) struct Layout {
+    pub family: Family,
+    pub is_ipvs: bool,
+    pub answers_probes: bool,
+    pub pool_addresses: BTreeSet<IpAddr>,
+}
+
+impl Layout {
+    /// Returns the table. Without a `scope`, it does not count connections.
+    pub fn table(&self, scope: Option<&Scope>) -> Table {
+        let mut table = Table::default();
+        let mut opening = vec![handshakes::select()];
+        let mut count_reply = None;
+        if let Some(scope) = scope {
+            let counting = counting_rules(self.family, self.is_ipvs, scope);
+            opening.extend([counting.count_attempt, counting.count_reply.clone()]);
+            count_reply = Some(counting.count_reply);
+            table.sets.extend(counting.sets);
+            table.chains.extend(counting.chains);
+        }
+        handshakes::add_to(&mut table, self.family, self.is_ipvs, count_reply);
+        table.chains.push(TableChain::regular("opening", opening));
+        if self.answers_probes {
+            probe_answers::add_to(&mut table, self.family, self.is_ipvs);
+        }
+        if self.is_ipvs {
+            add_ipvs_base_chains(&mut table);
+        } else {
+            self.add_pool_addresses(&mut table);
+            self.add_base_chains(&mut table);
+        }
+        table
+    }
+
+    /// Returns the table for a host that rejects the other features' rules, or `None` if it has no pool addresses.
+    pub fn pools_only(&self) -> Option<Table> {
+        if self.pool_addresses.is_empty() {
+            return None;
+        }
+        let mut table = Table::default();
+        self.add_pool_addresses(&mut table);
+        for hook in ENTRY_HOOKS {
+            let mut rules = vec![ESTABLISHED.to_owned()];
+            rules.extend(self.select_stray_packets(hook));
+            table.chains.push(TableChain::base(hook, stages::SHARED, hook, rules));
+        }
+        Some(table)
+    }
+
+    fn add_base_chains(&self, table: &mut Table) {
+        let first_rules = |hook| {
+            let mut rules = vec![ESTABLISHED.to_owned()];
+            // An arriving probe has yet to show that it can be routed.
+            if self.answers_probes && hook != "prerouting" {
+                rules.extend(probe_answers::select(hook));
+            }
+            rules
+        };
+        for hook in ENTRY_HOOKS {
+            let mut rules = first_rules(hook);
+            rules.push("ct status dnat goto opening".to_owned());
+            // A connection is not translated if its endpoint is the frontend itself.
+            rules.push(format!("{} goto opening", match_service_flow()));
+            rules.extend(self.select_stray_packets(hook));
+            table.chains.push(TableChain::base(hook, stages::SHARED, hook, rules));
+        }
+        let mut rules = first_rules("forward");
+        rules.push(handshakes::select_forwarded());
+        table.chains.push(TableChain::base("forward", stages::SHARED_FORWARD, "forward", rules));
+    }
+
+    /// Returns the rules for the untranslated packets to pool addresses that no NAT chain has seen. The host would
+    /// forward them back onto its network.
+    fn select_stray_packets(&self, hook: &str) -> [String; 2] {
+        // The copies for an address's former holder pass the output hook, untracked.
+        let has_no_connection = if hook == "output" { "ct state invalid" } else { "ct state invalid,untracked" };
+        // Such a flow began before its address had rules.
+        let is_repeated = "ct state new ct status confirmed";
+        let ip = family_name(self.family);
+        [has_no_connection, is_repeated].map(|matches| format!("{matches} {ip} daddr @{POOL_ADDRESSES} goto stray"))
+    }
+
+    fn add_pool_addresses(&self, table: &mut Table) {
+        let declaration = if self.family == Family::V4 { "type ipv4_addr;" } else { "type ipv6_addr;" };
+        table.sets.push(Set::new(POOL_ADDRESSES, declaration, &self.pool_addresses));
+        let mut rules = vec!["fib daddr type local accept".to_owned()];
+        if self.family == Family::V6 {
+            // With `br_netfilter`, a unicast solicitation passes here before it reaches the packet socket.
+            rules.push("icmpv6 type nd-neighbor-solicit accept".to_owned());
+        }
+        rules.push("drop".to_owned());
+        table.chains.push(TableChain::regular("stray", rules));
+    }
+}
+
+fn add_ipvs_base_chains(table: &mut Table) {
+    for (stage, hook) in [(stages::SHARED_IPVS_ARRIVAL, "input"), (stages::SHARED_IPVS_DEPARTURE, "postrouting")] {
+        let rules = vec!["ct status & assured != assured goto opening".to_owned()];
+        table.chains.push(TableChain::base(hook, stage, hook, rules));
+    }
+}
+
+/// Returns the table without the rules that iptables can stand in for. A host can be tested with it.
+pub(crate) fn sample_table() -> Table {
+    let layout = Layout { family: Family::V4, is_ipvs: false, answers_probes: false, pool_addresses: BTreeSet::new() };
+    layout.table(Some(&Scope::default()))
+}
+
+/// Returns the tables of a node with every feature on.
+#[cfg(test)]
+pub(crate) fn all_tables(is_ipvs: bool) -> Vec<(crate::kernel::keeper::TableFamily, Table)> {
+    let layout = Layout { family: Family::V4, is_ipvs, answers_probes: true, pool_addresses: BTreeSet::new() };
+    vec![(Family::V4.into(), layout.table(Some(&Scope::default())))]
+}

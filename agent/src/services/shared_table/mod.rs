@@ -1,0 +1,194 @@
+//! The nftables table `fairlead-outlier`, in which several features share the chains that every packet has to pass.
+//!
+//! | Feature | Rules |
+//! |---|---|
+//! | Outlier ejection | `handshakes` |
+//! | Connection counters | Those of [`crate::services::traffic`] |
+//! | Path probes | `probe_answers` |
+//! | Address pools | In `layout`, which also has the base chains |
+//!
+//! Invariants:
+//! - A packet of an established connection leaves each base chain at its first rule.
+//! - Only set elements change while the agent runs, so the counters keep their values.
+//! - A part that the host cannot run is left out, and the others still work.
+
+pub(crate) mod handshakes;
+mod layout;
+pub(crate) mod probe_answers;
+
+#[cfg(test)]
+pub(crate) use layout::all_tables;
+pub(crate) use layout::sample_table;
+
+use crate::kernel::KernelError;
+use crate::kernel::catalog::PROBES_TABLE;
+use crate::kernel::keeper::{self, Inventory, Table, TableKeeper};
+use crate::kernel::linux::wire::parse_address;
+use crate::kernel::linux::{NftSocket, run};
+use crate::plan::Family;
+use crate::plan::host::OUTLIER_TABLE;
+use crate::services::traffic::{CounterTables, Installation, Scope};
+use fairlead_proto::lock::MutexExt as _;
+use layout::{Layout, POOL_ADDRESSES};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
+
+/// The pause before counters are tried again on a host that has rejected them.
+const COUNTERS_RETRY_DELAY: Duration = Duration::from_secs(120);
+
+/// The tables of both families. Clones share them.
+///
+/// The methods block, and every call must come from a thread in the rules' network namespace.
+#[derive(Clone)]
+pub(crate) struct SharedTable {
+    is_ipvs: bool,
+    inventory: Inventory,
+    counters: CounterTables,
+    families: Arc<Mutex<BTreeMap<Family, FamilyTable>>>,
+}
+
+struct FamilyTable {
+    layout: Layout,
+    keeper: TableKeeper,
+    /// Whether the host has been asked if it can run the rules that answer probes.
+    has_checked_probes: bool,
+    /// The table with counters, and the scope that it was planned for.
+    planned: Option<(Arc<Scope>, Table)>,
+    /// The kernel's handle of the table that was last written from here.
+    own_handle: Option<u64>,
+    /// Until this time, the table is installed without the counters.
+    retry_counters_at: Option<Instant>,
+}
+
+impl SharedTable {
+    pub(crate) fn new(mode: &str, inventory: Inventory, counters: CounterTables) -> Self {
+        Self { is_ipvs: mode == "ipvs", inventory, counters, families: Arc::default() }
+    }
+
+    /// Returns the families that have Services, and therefore need the table.
+    pub(crate) fn needed_families(&self) -> Vec<Family> {
+        self.counters.families()
+    }
+
+    /// Installs or repairs the table of a family.
+    pub(crate) fn sync(&self, family: Family) -> Result<(), KernelError> {
+        let mut families = self.families.locked();
+        families.entry(family).or_insert_with(|| self.new_family(family)).sync(&self.counters)
+    }
+
+    /// Makes the tables drop the packets for these addresses that no NAT chain can refuse.
+    pub(crate) fn set_pool_addresses(&self, addresses: &BTreeSet<IpAddr>) {
+        let mut families = self.families.locked();
+        for family in Family::ALL {
+            let wanted: BTreeSet<IpAddr> =
+                addresses.iter().copied().filter(|address| Family::from_ip(*address) == family).collect();
+            let table = families.entry(family).or_insert_with(|| self.new_family(family));
+            if table.layout.pool_addresses != wanted {
+                table.layout.pool_addresses = wanted;
+                table.planned = None;
+                // Outlier detection repeats this, and reports an error that lasts.
+                let _ = table.sync(&self.counters);
+            }
+        }
+    }
+
+    /// Returns whether the table of a family can answer dry probes, or `None` before it has been needed.
+    pub(crate) fn answers_probes(&self, family: Family) -> Option<bool> {
+        let families = self.families.locked();
+        let table = families.get(&family)?;
+        table.has_checked_probes.then_some(table.layout.answers_probes)
+    }
+
+    fn new_family(&self, family: Family) -> FamilyTable {
+        let pool_addresses = installed_pool_addresses(family);
+        FamilyTable {
+            layout: Layout { family, is_ipvs: self.is_ipvs, answers_probes: false, pool_addresses },
+            keeper: TableKeeper::new(&self.inventory, family.into(), OUTLIER_TABLE),
+            has_checked_probes: false,
+            planned: None,
+            own_handle: None,
+            retry_counters_at: None,
+        }
+    }
+}
+
+impl FamilyTable {
+    fn sync(&mut self, counters: &CounterTables) -> Result<(), KernelError> {
+        if !self.has_checked_probes {
+            self.check_probes()?;
+        }
+        if self.sync_with_counters(counters)? {
+            return Ok(());
+        }
+        // Failover must not depend on what the counters need from the kernel and from `nft`.
+        if let Err(error) = self.keeper.sync(Some(&self.layout.table(None))) {
+            // A host that has passed the check of the whole table fails only for a while, and keeps what it has.
+            if !self.layout.answers_probes && !matches!(error, KernelError::Run { .. }) {
+                self.keeper.sync(self.layout.pools_only().as_ref())?;
+            }
+            return Err(error);
+        }
+        self.retry_counters_at.get_or_insert_with(|| Instant::now() + COUNTERS_RETRY_DELAY);
+        Ok(())
+    }
+
+    /// Asks `nft` whether it could write the rules that answer probes. A user namespace, for example, forbids them.
+    fn check_probes(&mut self) -> Result<(), KernelError> {
+        let script = Layout { answers_probes: true, ..self.layout.clone() }.table(None).script(self.keeper.id());
+        match run(None, "nft", &["--check", "--file", "-"], &script) {
+            Ok(_) => self.layout.answers_probes = true,
+            // `nft` hung or could not be started, which says nothing about the kernel.
+            Err(error @ KernelError::Run { .. }) => return Err(error),
+            Err(error) => tracing::debug!(%error, "nftables cannot answer path probes, so iptables does"),
+        }
+        self.has_checked_probes = true;
+        Ok(())
+    }
+
+    /// Returns whether the table is installed with its counters.
+    fn sync_with_counters(&mut self, counters: &CounterTables) -> Result<bool, KernelError> {
+        if self.retry_counters_at.is_some_and(|due| Instant::now() < due) {
+            return Ok(false);
+        }
+        self.retry_counters_at = None;
+        let family = self.layout.family;
+        let mut failure = None;
+        let is_counting = counters.install(family, |scope| {
+            self.planned.take_if(|(planned_for, _)| !Arc::ptr_eq(planned_for, scope));
+            let (_, table) = self.planned.get_or_insert_with(|| (scope.clone(), self.layout.table(Some(scope))));
+            let replaced_at = self.keeper.replaced_at();
+            if let Err(error) = self.keeper.sync(Some(table)) {
+                return Installation::Failed(failure.insert(error).to_string());
+            }
+            if self.keeper.replaced_at() != replaced_at {
+                let handle = NftSocket::open().and_then(|mut socket| socket.table_handle(family, OUTLIER_TABLE));
+                self.own_handle = handle.ok();
+            }
+            Installation::Counting { own_handle: self.own_handle }
+        });
+        match failure {
+            // `nft` timed out on a busy host, for example, which says nothing against the counters.
+            Some(error @ KernelError::Run { .. }) => Err(error),
+            _ => Ok(is_counting),
+        }
+    }
+}
+
+/// Returns the pool addresses of an earlier run, so that a restart keeps them until the view is known.
+fn installed_pool_addresses(family: Family) -> BTreeSet<IpAddr> {
+    let mut addresses = BTreeSet::new();
+    // An error means that there is no such table or set.
+    let _ = NftSocket::open().and_then(|mut socket| {
+        socket.visit_expiring(family, OUTLIER_TABLE, POOL_ADDRESSES, |element| {
+            addresses.extend(parse_address(element.key))
+        })
+    });
+    addresses
+}
+
+/// Removes the tables in which version 0.4.0 answered probes. Call it once the needed families have been synced.
+pub(crate) fn remove_superseded_tables() -> Result<(), KernelError> {
+    keeper::remove_tables(PROBES_TABLE)
+}
