@@ -27,15 +27,12 @@ mod packet;
 #[path = "../packet_path.rs"]
 mod packet_path;
 mod path;
-mod pod_network;
-mod policy;
-pub mod probe;
+mod pods;
 mod run;
 mod runtime;
 mod services;
 pub mod shutdown;
 pub mod sync;
-pub mod workload;
 
 pub use address_hook::AddressHook;
 pub use config::{Config, DnsListen, DnsOptions, Mode, RunOptions, Security};
@@ -43,8 +40,8 @@ pub use dns::saved_members;
 pub use error::AgentError;
 pub use fairlead_agent_plan as plan;
 pub use kernel::linux::child::system_command;
-pub use pod_network::{EngineSettings, forget_engine_network, remove_unused_bridges};
-pub use policy::HostPolicy;
+pub use pods::network::{EngineSettings, forget_engine_network, remove_unused_bridges};
+pub use pods::policy::HostPolicy;
 pub use run::feature_trial::unsupported_features;
 pub use run::modes::{clean, resolve as resolve_mode};
 pub use run::{cleanup, run, run_dns_standby, run_with};
@@ -52,6 +49,7 @@ pub use services::traffic::TrafficHandle;
 
 // Other crates know these modules by their own names.
 pub use cluster::{server_link, view};
+pub use pods::{readiness as probe, workload};
 pub use runtime::metrics;
 pub use services::{health_check_port as health, outlier, reconcile};
 

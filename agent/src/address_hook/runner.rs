@@ -1,7 +1,7 @@
 //! The process that runs the hook when the agent asks for it.
 
 use super::{CONNECTIONS, PROGRAM_TIMEOUT, Reply, Request, SOCKET, receive, send};
-use crate::workload::spec::one_line;
+use crate::pods::workload::spec::one_line;
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{AccessFlags, Pid, access};
 use std::io::{self, Write as _};

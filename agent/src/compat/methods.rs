@@ -1,7 +1,7 @@
 //! Released methods that were renamed or had tuple parameters. Each forwards to its successor.
 
 #[doc(hidden)]
-impl crate::probe::pending_reports::PendingReports {
+impl crate::pods::readiness::pending_reports::PendingReports {
     pub fn write(&self, report: fairlead_proto::v1::PodReadiness) {
         Self::record(self, report)
     }
@@ -61,12 +61,12 @@ impl crate::kernel::linux::Ipvs {
 }
 
 #[doc(hidden)]
-impl crate::probe::ProbeController {
+impl crate::pods::readiness::ProbeController {
     pub fn new(
         shared: std::sync::Arc<crate::cluster::view::shared::SharedView>,
-        reports: std::sync::Arc<crate::probe::pending_reports::PendingReports>,
+        reports: std::sync::Arc<crate::pods::readiness::pending_reports::PendingReports>,
         node_ip: std::net::IpAddr,
-        (locals_receiver, bus): (crate::workload::LocalWorkloadsReceiver, crate::workload::systemd::Bus),
+        (locals_receiver, bus): (crate::pods::workload::LocalWorkloadsReceiver, crate::pods::workload::systemd::Bus),
     ) -> Self {
         Self::from_parts(shared, reports, node_ip, locals_receiver, bus)
     }
@@ -134,7 +134,7 @@ impl crate::sync::SyncClient {
     }
     pub fn sharing(
         self,
-        report: std::sync::Arc<crate::workload::report::WorkloadReporter>,
+        report: std::sync::Arc<crate::pods::workload::report::WorkloadReporter>,
         channel: tokio::sync::watch::Sender<Option<tonic::transport::Channel>>,
     ) -> Self {
         Self::with_workloads(self, report, channel)
@@ -142,7 +142,7 @@ impl crate::sync::SyncClient {
     pub fn tells(self, status: std::sync::Arc<crate::services::reconcile::status::AgentStatus>) -> Self {
         Self::with_status(self, status)
     }
-    pub fn book(&self) -> std::sync::Arc<crate::probe::pending_reports::PendingReports> {
+    pub fn book(&self) -> std::sync::Arc<crate::pods::readiness::pending_reports::PendingReports> {
         Self::pod_reports(self)
     }
 }
@@ -169,14 +169,14 @@ impl<P: crate::plan::plane::Plane> crate::services::reconcile::consistent_read::
 }
 
 #[doc(hidden)]
-impl crate::workload::desired::SourceState {
+impl crate::pods::workload::desired::SourceState {
     pub fn unread(now_ms: u64, is_explicit: bool) -> Self {
         Self::pending(now_ms, is_explicit)
     }
     pub fn off() -> Self {
         Self::disabled()
     }
-    pub fn take(&mut self, result: Result<crate::workload::desired::SourceSnapshot, String>, now_ms: u64) {
+    pub fn take(&mut self, result: Result<crate::pods::workload::desired::SourceSnapshot, String>, now_ms: u64) {
         Self::record_scan(self, result, now_ms)
     }
     pub fn is_awaited(&self) -> bool {
@@ -185,22 +185,22 @@ impl crate::workload::desired::SourceState {
 }
 
 #[doc(hidden)]
-impl crate::workload::desired::DesiredPods {
+impl crate::pods::workload::desired::DesiredPods {
     pub fn absent(
         &self,
         source: fairlead_proto::model::workload::Source,
         origin: &str,
-    ) -> crate::workload::desired::AbsenceReason {
+    ) -> crate::pods::workload::desired::AbsenceReason {
         Self::absence_reason(self, source, origin)
     }
 }
 
 #[doc(hidden)]
-impl crate::workload::spec::ShortForm {
+impl crate::pods::workload::spec::ShortForm {
     pub fn named(name: String) -> Self {
         Self::with_name(name)
     }
-    pub fn form(self) -> Result<crate::workload::spec::WorkloadSpec, String> {
+    pub fn form(self) -> Result<crate::pods::workload::spec::WorkloadSpec, String> {
         Self::into_spec(self)
     }
     pub fn take(&mut self, key: &str, value: &str) -> Result<(), String> {
@@ -209,15 +209,15 @@ impl crate::workload::spec::ShortForm {
 }
 
 #[doc(hidden)]
-impl crate::workload::local::LocalWorkload {
+impl crate::pods::workload::local::LocalWorkload {
     pub fn held(&self, run: &str) -> Option<&str> {
         Self::not_ready_reason(self, run)
     }
 }
 
 #[doc(hidden)]
-impl crate::workload::report::WorkloadReporter {
-    pub fn tell(&self, desired: &crate::workload::desired::DesiredPods, problems: Vec<String>) -> bool {
+impl crate::pods::workload::report::WorkloadReporter {
+    pub fn tell(&self, desired: &crate::pods::workload::desired::DesiredPods, problems: Vec<String>) -> bool {
         Self::update(self, desired, problems)
     }
     pub fn event(&self) -> Option<String> {

@@ -33,7 +33,7 @@ pub mod announce {
 }
 
 pub mod book {
-    pub use crate::probe::pending_reports::PendingReports as Book;
+    pub use crate::pods::readiness::pending_reports::PendingReports as Book;
 }
 
 pub mod certificate {
@@ -112,7 +112,7 @@ pub mod privilege {
 }
 
 pub mod probe {
-    pub use crate::probe::ProbeController as Probes;
+    pub use crate::pods::readiness::ProbeController as Probes;
 }
 
 pub mod reach {
@@ -182,11 +182,13 @@ pub mod witness {
 
 pub mod workload {
     pub use crate::compat::adapters::Links;
-    pub use crate::workload::{LocalWorkloadsReceiver as Told, ScanResult as Reading, WorkloadController as Workloads};
+    pub use crate::pods::workload::{
+        LocalWorkloadsReceiver as Told, ScanResult as Reading, WorkloadController as Workloads,
+    };
 
     pub mod container {
         pub use crate::compat::adapters::workload;
-        pub use crate::workload::container::PortBinding as Published;
+        pub use crate::pods::workload::container::PortBinding as Published;
     }
 
     pub mod containers {
@@ -195,7 +197,7 @@ pub mod workload {
 
     pub mod desired {
         pub use crate::compat::adapters::desired;
-        pub use crate::workload::desired::{
+        pub use crate::pods::workload::desired::{
             AbsenceReason as Absent, DesiredPod as Wanted, DesiredPods as Desired, MAX_WORKLOADS as MOST,
             SourceSnapshot as Found, SourceState as Word, SourceStates as Words, UNREADABLE_GRACE_MS as PATIENCE_MS,
             UnitDetails as Details, UnitStatus as Unit, WorkloadState as State,
@@ -203,64 +205,66 @@ pub mod workload {
     }
 
     pub mod form {
-        pub use crate::workload::spec::{
+        pub use crate::pods::workload::spec::{
             MAX_WORKLOADS_PER_FILE as MOST_IN_FILE, Placement as Place, Port, SHORT_KIND, SHORT_VERSION,
             ShortForm as Short, WorkloadSpec as Form, build_pod as place, one_line, parse_file as read,
         };
     }
 
     pub mod hold {
-        pub use crate::workload::hold::{HoldContext as Holds, Transition as Turn};
+        pub use crate::pods::workload::hold::{HoldContext as Holds, Transition as Turn};
         pub async fn ask(
             state_dir: &std::path::Path,
-            (transition, unit): (crate::workload::hold::Transition, &str),
+            (transition, unit): (crate::pods::workload::hold::Transition, &str),
             timeout: std::time::Duration,
         ) -> std::io::Result<String> {
-            crate::workload::hold::request_hold(state_dir, transition, unit, timeout).await
+            crate::pods::workload::hold::request_hold(state_dir, transition, unit, timeout).await
         }
         pub async fn serve(
             path: std::path::PathBuf,
-            context: crate::workload::hold::HoldContext,
+            context: crate::pods::workload::hold::HoldContext,
             cancel: tokio_util::sync::CancellationToken,
         ) {
             let aliases = tokio::sync::watch::channel(std::collections::BTreeMap::new()).1;
-            let engines = crate::workload::containers::link::EngineLink::default();
-            crate::workload::hold::serve_with_sources(path, context, aliases, engines, cancel).await;
+            let engines = crate::pods::workload::containers::link::EngineLink::default();
+            crate::pods::workload::hold::serve_with_sources(path, context, aliases, engines, cancel).await;
         }
     }
 
     pub mod local {
-        pub use crate::workload::local::{LocalWorkload as Local, LocalWorkloads as Locals, local_workloads as locals};
+        pub use crate::pods::workload::local::{
+            LocalWorkload as Local, LocalWorkloads as Locals, local_workloads as locals,
+        };
     }
 
     pub mod reconcile {
-        pub use crate::workload::reconcile::PodOp as Op;
+        pub use crate::pods::workload::reconcile::PodOp as Op;
         pub fn reconcile(
-            desired: &crate::workload::desired::DesiredPods,
+            desired: &crate::pods::workload::desired::DesiredPods,
             current_pods: &std::collections::BTreeMap<fairlead_proto::view::NamespacedName, fairlead_proto::v1::Pod>,
             (node, marked_uids): (&str, &std::collections::BTreeSet<String>),
-        ) -> crate::workload::reconcile::Plan {
-            crate::workload::reconcile::plan_writes(desired, current_pods, node, marked_uids)
+        ) -> crate::pods::workload::reconcile::Plan {
+            crate::pods::workload::reconcile::plan_writes(desired, current_pods, node, marked_uids)
         }
     }
 
     pub mod report {
-        pub use crate::workload::report::{MAX_REPORTED_PROBLEMS as NAMED, WorkloadReporter as Report};
+        pub use crate::pods::workload::report::{MAX_REPORTED_PROBLEMS as NAMED, WorkloadReporter as Report};
     }
 
     pub mod section {
-        pub use crate::workload::unit_section::{
+        pub use crate::pods::workload::unit_section::{
             Pairs, UnitProperties as Told, parse as read, state, to_workload as workload,
         };
     }
 
     pub mod systemd {
-        pub use crate::workload::systemd::{
+        pub use crate::pods::workload::systemd::{
             SERVICE_INTERFACE as SERVICE, SystemdError as Unread, UNIT_INTERFACE as UNIT, UnitListEntry as Listed,
         };
     }
 
     pub mod units {
-        pub use crate::workload::units::PROBE_UNIT_PREFIX as PROBE;
+        pub use crate::pods::workload::units::PROBE_UNIT_PREFIX as PROBE;
     }
 }

@@ -161,7 +161,7 @@ impl DataplaneQueries {
         let ends = kernel.ends.iter().filter_map(|end| Some(end.destination.parse::<SocketAddr>().ok()?.ip()));
         let addresses: BTreeSet<IpAddr> = ends.chain([packet.destination.ip()]).take(MAX_POD_ROUTES).collect();
         let describe =
-            |view: &NodeView| crate::pod_network::describe_routes(view, &facts.node_name, addresses.into_iter());
+            |view: &NodeView| crate::pods::network::describe_routes(view, &facts.node_name, addresses.into_iter());
         Ok(TraceAnswer {
             service: service.unwrap_or_default(),
             revision,

@@ -7,8 +7,8 @@ use crate::kernel::keeper::{Table, TableFamily, TableId};
 use crate::plan::host::{DNS_TABLE, OUTLIER_TABLE, TransitGuard};
 use crate::plan::nftables::structure::{RequiredFeatures, TABLE, desired_structure};
 use crate::plan::{Family, NodeFacts};
-use crate::pod_network;
-use crate::policy;
+use crate::pods::network;
+use crate::pods::policy;
 use crate::services::shared_table;
 use std::collections::BTreeMap;
 
@@ -67,7 +67,7 @@ fn nftables_mode() {
     listing.add_tables(DNS_TABLE, vec![(TableFamily::Ip, host::dns_table())]);
     listing.add_tables(OUTLIER_TABLE, shared_table::all_tables(is_ipvs));
     listing.add_tables(POOLS_TABLE, announce::all_tables());
-    listing.add_tables(PODS_TABLE, pod_network::all_tables());
+    listing.add_tables(PODS_TABLE, network::all_tables());
     listing.add_tables(POLICY_TABLE, policy::all_tables(is_ipvs));
     listing.add_tables(BRIDGES_TABLE, vec![(TableFamily::Inet, host::bridges_table())]);
     listing.add_tables(UPLINKS_TABLE, vec![(TableFamily::Inet, host::uplinks_table())]);

@@ -2,8 +2,8 @@
 
 use crate::kernel::keeper::{Table, TableFamily, TableId};
 use crate::kernel::linux::run;
-use crate::pod_network;
-use crate::policy;
+use crate::pods::network;
+use crate::pods::policy;
 use crate::services::shared_table;
 
 /// Returns each feature whose rules this host refuses, with the error. It changes nothing, needs `CAP_NET_ADMIN`, and
@@ -13,7 +13,7 @@ pub fn unsupported_features() -> Vec<(&'static str, String)> {
     let counters = vec![(TableFamily::Ip, shared_table::sample_table())];
     let features = [
         ("traffic figures or fast ejection", counters),
-        ("pod network", pod_network::sample_tables()),
+        ("pod network", network::sample_tables()),
         ("network policies", policy::sample_tables()),
     ];
     let refused = |(feature, tables): (_, Vec<_>)| Some((feature, tables.iter().find_map(error_of)?));

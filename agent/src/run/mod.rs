@@ -204,9 +204,9 @@ pub async fn cleanup(chain_prefix: &str, state_dir: &Path) -> Result<(), AgentEr
     run_blocking(move || {
         // The rules go last, because they guard the routes and the forwarding that the agent has set up.
         announce::remove_routes()?;
-        crate::pod_network::remove_routes()?;
+        crate::pods::network::remove_routes()?;
         host::undo_settings(&state_dir)?;
-        if let Err(error) = crate::policy::HostPolicy::new(&state_dir).forget() {
+        if let Err(error) = crate::pods::policy::HostPolicy::new(&state_dir).forget() {
             tracing::warn!(%error, "cannot remove the saved policy rules, so they return at the next boot");
         }
         // A chain that another program keeps from being removed is no reason to leave the data plane installed.

@@ -4,8 +4,8 @@ use crate::cluster::view::shared::SharedView;
 use crate::config::{Config, RunOptions};
 use crate::host::Host;
 use crate::kernel::keeper::Inventory;
-use crate::pod_network::{Inputs, Options, PodNetwork, Probes};
-use crate::workload::containers::link::EngineLink;
+use crate::pods::network::{Inputs, Options, PodNetwork, Probes};
+use crate::pods::workload::containers::link::EngineLink;
 use std::sync::Arc;
 
 /// Opens the task, unless the agent leaves the host's network alone.

@@ -5,8 +5,8 @@ use crate::config::Config;
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::host::Host;
 use crate::kernel::keeper::Inventory;
-use crate::policy::{self, Context, PolicyHandle};
-use crate::workload::systemd::Bus;
+use crate::pods::policy::{self, Context, PolicyHandle};
+use crate::pods::workload::systemd::Bus;
 use fairlead_proto::tasks::Tasks;
 use tokio_util::sync::CancellationToken;
 

@@ -13,7 +13,7 @@ mod reason;
 pub use reason::{StopReason, ask_systemd};
 
 use crate::cluster::server_link::ServerLink;
-use crate::workload::systemd::Bus;
+use crate::pods::workload::systemd::Bus;
 use fairlead_proto::v1::Leave;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;

@@ -1,6 +1,6 @@
 //! Asks systemd why the agent has received a stop signal (org.freedesktop.systemd1(5)). It needs no privileges.
 
-use crate::workload::systemd::{Bus, Systemd, SystemdError, UNIT_INTERFACE};
+use crate::pods::workload::systemd::{Bus, Systemd, SystemdError, UNIT_INTERFACE};
 use std::time::Duration;
 use zbus::zvariant::OwnedObjectPath;
 

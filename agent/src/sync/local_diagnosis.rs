@@ -7,9 +7,9 @@
 use super::certificate::NodeCertificate;
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::path::Paths;
+use crate::pods::workload::report::WorkloadReporter;
 use crate::services::outlier::Ejections;
 use crate::services::reconcile::status::AgentStatus;
-use crate::workload::report::WorkloadReporter;
 use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::internal::v1::LocalDiagnosis;
 use fairlead_proto::v1::{DataplaneAnswer, DataplaneQuery, HostReport, NodeProgress};

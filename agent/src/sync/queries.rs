@@ -10,7 +10,7 @@ use super::Failover;
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::host_monitor::check_host;
 use crate::path::Paths;
-use crate::policy::PolicyHandle;
+use crate::pods::policy::PolicyHandle;
 use crate::services::outlier::Ejections;
 use crate::services::traffic::TrafficHandle;
 use fairlead_proto::simulation::spawn_blocking;

@@ -7,7 +7,7 @@ use super::{MAX_PARTS, StreamEnd, SyncClient, new_run_id};
 use crate::cluster::server_link::LinkStream;
 use crate::failover_timers::agent_stream::OWNER_HEARTBEAT_INTERVAL;
 use crate::host::conditions::is_examined;
-use crate::policy::PolicyHandle;
+use crate::pods::policy::PolicyHandle;
 use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::tls::{SERVER_NAME, Transport};
 use fairlead_proto::v1::agent_message::Kind;

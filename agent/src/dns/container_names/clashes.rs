@@ -1,7 +1,7 @@
 //! Finds the short names that containers share with Services, or with the containers of another project. Pure.
 
 use crate::host::conditions::{SERVICE_NAMES_VISIBLE, affecting, failing};
-use crate::workload::containers::networks::NameSettings;
+use crate::pods::workload::containers::networks::NameSettings;
 use fairlead_proto::model::DEFAULT_NAMESPACE;
 use fairlead_proto::model::pod_network::ENGINE_NETWORK;
 use fairlead_proto::v1::{HostCondition, HostConditionState};
