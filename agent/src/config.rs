@@ -189,7 +189,7 @@ impl Default for RunOptions {
             monitor_hosts: true,
             probe_paths: true,
             probe_outbound: true,
-            announce_rate: crate::announce::DEFAULT_PACKETS_PER_SECOND,
+            announce_rate: crate::load_balancer::announce::DEFAULT_PACKETS_PER_SECOND,
             export_table: 7453,
             wireguard_endpoint: None,
             wireguard_keepalive_seconds: 0,

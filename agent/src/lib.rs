@@ -9,8 +9,6 @@
 //!
 //! Invariant: losing the servers, or stopping or restarting the agent, removes no rule.
 
-mod address_hook;
-pub mod announce;
 mod cluster;
 #[cfg(not(without_compat))]
 mod compat;
@@ -23,6 +21,7 @@ mod failover_timers;
 pub mod host;
 pub mod host_monitor;
 pub mod kernel;
+mod load_balancer;
 mod packet;
 #[path = "../packet_path.rs"]
 mod packet_path;
@@ -34,12 +33,12 @@ mod services;
 pub mod shutdown;
 pub mod sync;
 
-pub use address_hook::AddressHook;
 pub use config::{Config, DnsListen, DnsOptions, Mode, RunOptions, Security};
 pub use dns::saved_members;
 pub use error::AgentError;
 pub use fairlead_agent_plan as plan;
 pub use kernel::linux::child::system_command;
+pub use load_balancer::address_hook::AddressHook;
 pub use pods::network::{EngineSettings, forget_engine_network, remove_unused_bridges};
 pub use pods::policy::HostPolicy;
 pub use run::feature_trial::unsupported_features;
@@ -49,6 +48,7 @@ pub use services::traffic::TrafficHandle;
 
 // Other crates know these modules by their own names.
 pub use cluster::{server_link, view};
+pub use load_balancer::announce;
 pub use pods::{readiness as probe, workload};
 pub use runtime::metrics;
 pub use services::{health_check_port as health, outlier, reconcile};

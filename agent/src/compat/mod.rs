@@ -9,9 +9,9 @@ mod methods;
 mod view;
 
 pub mod announce {
-    use crate::announce::{Context, DEFAULT_PACKETS_PER_SECOND, Options, start_with};
     use crate::host::conditions::Reporter;
     use crate::kernel::keeper::Inventory;
+    use crate::load_balancer::announce::{Context, DEFAULT_PACKETS_PER_SECOND, Options, start_with};
     use crate::services::shared_table::SharedTable;
     use fairlead_proto::tasks::Tasks;
     use fairlead_proto::v1::FailoverSupport;

@@ -1,8 +1,8 @@
 //! Answers dry probes with iptables, in the families in which the shared table cannot.
 
-use crate::announce::interfaces::Interfaces;
 use crate::kernel::catalog::PROBES_CHAINS;
 use crate::kernel::keeper::{self, ChainKeeper, Inventory, Schedule, Status};
+use crate::load_balancer::announce::interfaces::Interfaces;
 use crate::plan::Family;
 use crate::services::shared_table::{SharedTable, probe_answers};
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,7 +2,7 @@
 
 use super::catalog::Catalog;
 use super::target::{Key, Scope};
-use crate::announce::watched::WatchedAddress;
+use crate::load_balancer::announce::watched::WatchedAddress;
 use fairlead_proto::model::assignment;
 use fairlead_proto::v1::{AddressAssignment, Endpoint, EndpointPort, PathKind, ServiceItem, ServicePort};
 use fairlead_proto::view::{NamespacedName, NodeView, ServiceView, ViewChanges};

@@ -53,12 +53,12 @@ mod target;
 mod verdict;
 mod wire;
 
-use crate::announce::watched::AddressChannels;
 use crate::cluster::server_link::ServerLink;
 use crate::cluster::view::shared::SharedView;
 use crate::host::conditions::Reporter;
 use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::EventLoop;
+use crate::load_balancer::announce::watched::AddressChannels;
 use crate::plan::NodeFacts;
 use crate::services::outlier::ClientFailures;
 use crate::services::reconcile::status::Progress;

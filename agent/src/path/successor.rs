@@ -3,7 +3,7 @@
 use super::catalog::Catalog;
 use super::prober::Prober;
 use super::target::{PlannedPath, Scope, Target};
-use crate::announce::watched::AddressTest;
+use crate::load_balancer::announce::watched::AddressTest;
 use fairlead_proto::view::ViewChanges;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

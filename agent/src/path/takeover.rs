@@ -4,7 +4,7 @@
 //! holder's other addresses without waiting for their turn.
 
 use super::catalog::keys_after;
-use crate::announce::watched::WatchedAddress;
+use crate::load_balancer::announce::watched::WatchedAddress;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;

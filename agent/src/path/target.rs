@@ -2,8 +2,8 @@
 
 use super::obstacle::Obstacle;
 use super::verdict::Backends;
-use crate::announce::interfaces::Interfaces;
-use crate::announce::watched::WatchedAddress;
+use crate::load_balancer::announce::interfaces::Interfaces;
+use crate::load_balancer::announce::watched::WatchedAddress;
 use crate::packet::Mac;
 use crate::plan::service::{PortPlan, Protocol, plan_ports};
 use crate::plan::{Family, NodeFacts};
@@ -372,7 +372,7 @@ fn parse_in_family(text: &str, family: Family) -> Option<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::announce::interfaces::Link;
+    use crate::load_balancer::announce::interfaces::Link;
     use crate::path::fixtures::{assigned, load_balancer, name, service, watched};
 
     /// Lists the targets that n1 has for a Service with endpoints on n1 and n2, each as its controls or its reason.

@@ -14,8 +14,8 @@
 
 use super::kind::ProbeKind;
 use super::segment::{self, Layout, Reply};
-use crate::announce;
 use crate::kernel::linux::socket_buffers::grow_receive_buffer;
+use crate::load_balancer::announce;
 use crate::packet::bpf::{self, Filter, Verdict};
 use crate::packet::ethernet::{self, ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6};
 use crate::packet::socket::{self, Egress, PacketSocket, Recipient};

@@ -1,9 +1,9 @@
 //! Lists the base chains of a node with every feature on, so that a review sees each new one.
 
-use crate::announce;
 use crate::host;
 use crate::kernel::catalog::{BRIDGES_TABLE, PODS_TABLE, POLICY_TABLE, POOLS_TABLE, UPLINKS_TABLE};
 use crate::kernel::keeper::{Table, TableFamily, TableId};
+use crate::load_balancer::announce;
 use crate::plan::host::{DNS_TABLE, OUTLIER_TABLE, TransitGuard};
 use crate::plan::nftables::structure::{RequiredFeatures, TABLE, desired_structure};
 use crate::plan::{Family, NodeFacts};

@@ -2,14 +2,14 @@
 //! The connection counters start here too, because they share a table with these tasks.
 
 use super::workloads::Discovery;
-use crate::address_hook;
-use crate::announce;
 use crate::config::{Config, RunOptions};
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::error::AgentError;
 use crate::host::conditions::Reporter;
 use crate::host_monitor;
 use crate::kernel::keeper::Inventory;
+use crate::load_balancer::address_hook;
+use crate::load_balancer::announce;
 use crate::path;
 use crate::services::outlier;
 use crate::services::shared_table::SharedTable;

@@ -127,7 +127,7 @@ pub(crate) struct Failover {
     /// The hosts that have stopped responding. `None` if host monitoring is off.
     pub silent_hosts: Option<SilentHosts>,
     /// What the address hook can do, which becomes a part of `support`.
-    pub hook: watch::Sender<crate::announce::HookStatus>,
+    pub hook: watch::Sender<crate::load_balancer::announce::HookStatus>,
     /// Tests network paths on request. `None` in dry-run mode.
     pub paths: Option<Paths>,
     /// Reports the connections to Services on request.

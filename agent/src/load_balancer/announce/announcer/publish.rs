@@ -1,0 +1,89 @@
+//! What the announcer tells other tasks: what this node can serve, what to test, and what to filter.
+
+use super::Announcer;
+use crate::host::conditions::{ADDRESS_LINKS, ADDRESSES_STABLE};
+use crate::load_balancer::announce::conditions;
+use crate::load_balancer::announce::filter_rules::Inputs;
+use fairlead_proto::model::host::MAX_SERVICES;
+use fairlead_proto::v1::HostCondition;
+use std::sync::Arc;
+
+impl Announcer {
+    /// Tells the servers which interfaces this node could announce on.
+    pub(super) fn publish_interfaces(&self) {
+        let interfaces = self.responder.interfaces().report();
+        self.outputs.support.send_if_modified(|support| update(&mut support.interfaces, interfaces));
+    }
+
+    /// Tells the servers, and through the responder the successors, what this node cannot serve.
+    pub(super) fn publish_unserved(&mut self) {
+        let unserved = self.faults.unserved(&self.assignments, self.responder.interfaces());
+        self.responder.set_unserved(unserved.addresses);
+        let services: Vec<String> = unserved.services.into_iter().take(MAX_SERVICES).collect();
+        self.outputs.support.send_if_modified(|support| update(&mut support.unserved_services, services));
+    }
+
+    /// Tells the servers whether this host has an address hook. Most have none, which is news only if an address may
+    /// need one.
+    pub(super) fn publish_hook(&self) {
+        let matters = |has_hook: &bool| *has_hook || self.assignments.iter().any(|it| it.assignment.single_owner);
+        let has_hook = self.has_hook.filter(matters);
+        self.outputs.support.send_if_modified(|support| update(&mut support.address_hook, has_hook));
+    }
+
+    /// Tells the path probes which holders to test.
+    pub(super) fn publish_watched(&self) {
+        let watched = self.responder.watched();
+        self.outputs.watched.send_if_modified(|current| update(current, watched));
+    }
+
+    /// Tells the task that keeps the nftables tables what to plan them from.
+    pub(super) fn publish_filter(&self) {
+        let interfaces = self.responder.interfaces();
+        // Filtering an address that the host itself has would close the host's own ports.
+        let own = interfaces.addresses();
+        let mut addresses = self.assignments.ports();
+        addresses.retain(|ip, _| !own.contains(ip));
+        let is_ipvs = self.context.mode == "ipvs";
+        let inputs = Inputs {
+            addresses,
+            translates: !is_ipvs,
+            // The routes of IPVS mode outlast a change of mode while connections drain.
+            has_local_routes: is_ipvs || interfaces.has_ipvs_device,
+            primary_addresses: interfaces.primary_addresses(),
+            handoffs: self.responder.handoffs().clone(),
+        };
+        self.outputs.filter.send_if_modified(|current| update(current, Some(Arc::new(inputs))));
+    }
+
+    /// Returns whether the published filter has other handoffs than it should.
+    pub(super) fn have_handoffs_changed(&self) -> bool {
+        let published = self.outputs.filter.borrow();
+        published.as_ref().is_some_and(|filter| filter.handoffs != *self.responder.handoffs())
+    }
+
+    /// Tells the operator about addresses that keep moving.
+    pub(super) fn publish_stability(&self) {
+        self.publish_condition(ADDRESSES_STABLE, conditions::stability(&self.responder.unstable().addresses));
+    }
+
+    /// Tells the operator about addresses whose network no node reaches.
+    pub(super) fn publish_links(&self) {
+        let condition = conditions::links(&self.assignments, self.responder.interfaces(), &self.hosts);
+        self.publish_condition(ADDRESS_LINKS, condition);
+    }
+
+    fn publish_condition(&self, name: &str, condition: Option<HostCondition>) {
+        match condition {
+            Some(condition) => self.outputs.conditions.set_conditions(vec![condition]),
+            None => self.outputs.conditions.remove_condition(name),
+        }
+    }
+}
+
+/// Stores a value in a channel, and returns whether it differs, so that receivers wake only for a change.
+fn update<T: PartialEq>(current: &mut T, new: T) -> bool {
+    let is_different = *current != new;
+    *current = new;
+    is_different
+}

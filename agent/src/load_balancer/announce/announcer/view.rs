@@ -1,0 +1,223 @@
+//! How the announcer follows the assignments in the view, and has a server confirm them when they are in doubt.
+//!
+//! Invariant: an address is given up at once, but taken on only when its rules are in the kernel.
+
+use super::{Announcer, now};
+use crate::load_balancer::announce::assignments::Changes;
+use crate::load_balancer::announce::role::{Freshness, replaces_dead_nodes};
+use crate::load_balancer::announce::signature::NodeId;
+use crate::load_balancer::announce::standby::{Hosts, Node};
+use fairlead_proto::view::NodeView;
+use futures::future::BoxFuture;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::Duration;
+use tokio::sync::watch;
+
+/// Minimum time between two requests to confirm the view. Each costs the servers a linearizable read.
+const CONFIRM_INTERVAL: Duration = Duration::from_millis(200);
+/// After a stall, deltas that arrive within this time may have waited in a buffer.
+const STALE_PERIOD: Duration = Duration::from_secs(1);
+
+/// A request to confirm the view. It yields the time at which it was made, or `None` if no server confirms.
+pub(super) type Confirmation = BoxFuture<'static, Option<Duration>>;
+
+/// An address in which the view gives this node a role, but whose rules may not be in the kernel yet.
+#[derive(Clone, Copy)]
+pub(super) struct Pending {
+    /// The revision of the view that the data plane has to reach.
+    revision: u64,
+    freshness: Freshness,
+}
+
+/// What one reading of the view has found.
+struct Reading {
+    revision: u64,
+    changes: Changes,
+    /// The other hosts, if they may have changed.
+    hosts: Option<Hosts>,
+}
+
+/// Assignments.
+impl Announcer {
+    /// Reads a change of the view. `connected` tells whether there is a stream to a server.
+    pub(super) fn view_changed(&mut self, connected: &watch::Receiver<bool>) {
+        // A stream that has ended or started meanwhile may have brought old news. `doubt_view` is about to follow.
+        let has_stream = *connected.borrow();
+        let has_stream_changed = connected.has_changed().unwrap_or(true);
+        let is_connected = has_stream && !has_stream_changed;
+        let now = self.wake();
+        let has_just_resumed = self.resumed_at.is_some_and(|at| now < at + STALE_PERIOD);
+        let freshness = if is_connected && !has_just_resumed { Freshness::Fresh } else { Freshness::MayBeStale };
+        self.read_view(freshness);
+    }
+
+    /// Acts on the changes of the view. Returns `false` if there is no view.
+    pub(super) fn read_view(&mut self, freshness: Freshness) -> bool {
+        let Some(Reading { revision, changes, hosts }) = self.take_changes() else { return false };
+        if let Some(hosts) = hosts
+            && hosts != self.hosts
+        {
+            self.hosts = hosts.clone();
+            self.responder.set_hosts(hosts);
+            self.publish_links();
+        }
+        for ip in &changes.addresses {
+            self.follow_assignment(*ip, Pending { revision, freshness });
+        }
+        self.context.link.set_owns_addresses(!self.assigned.is_empty());
+
+        let is_first = !self.has_view;
+        if is_first {
+            self.has_view = true;
+            // The check removes what an earlier run has left, and this view does not call for.
+            self.check_at = Some(now());
+            // Otherwise the first filter would remove the handoffs that an earlier run has left.
+            self.responder.refresh(now());
+        }
+        // Not waiting for the data plane: in IPVS mode the kernel answers ARP as soon as that has added its route.
+        if is_first || changes.ports {
+            self.publish_filter();
+        }
+        if !changes.addresses.is_empty() {
+            self.publish_unserved();
+            self.publish_hook();
+            self.publish_links();
+        }
+        if self.assignments.is_empty() {
+            self.responder.forget_segments();
+        }
+        true
+    }
+
+    /// Updates the indexes of the view while holding its lock. Returns `None` if there is no view.
+    fn take_changes(&mut self) -> Option<Reading> {
+        let own = &self.context.node_name;
+        // This takes the same lock, so it cannot be read below.
+        let servers = self.context.shared.cluster().servers;
+        self.view.take(|view, touched| {
+            let changes = self.assignments.update(view, &touched);
+            let hosts = if touched.all || touched.nodes { Some(other_hosts(view, own, &servers)) } else { None };
+            Reading { revision: view.revision, changes, hosts }
+        })
+    }
+
+    /// Exports or withdraws the Routed addresses for which this node is a successor, after a change of the verdicts.
+    pub(super) fn follow_verdicts(&mut self) {
+        let own = &self.context.node_name;
+        let routed =
+            self.assignments.iter().filter(|it| it.assignment.routed && it.assignment.successors.contains(own));
+        let addresses: Vec<IpAddr> = routed.map(|assigned| assigned.ip).collect();
+        for ip in addresses {
+            // No server is sending changes, so the rules of any revision are the current ones.
+            self.follow_assignment(ip, Pending { revision: 1, freshness: Freshness::MayBeStale });
+        }
+    }
+
+    /// Follows a change of the assignment of `ip`. What has to wait for its rules is recorded as `pending`.
+    fn follow_assignment(&mut self, ip: IpAddr, pending: Pending) {
+        let own = &self.context.node_name;
+        let assignment = self.assignments.get(ip);
+        let is_replacement = assignment.is_some_and(|assignment| replaces_dead_nodes(own, assignment, &self.verdicts));
+        let is_assigned = is_replacement || assignment.is_some_and(|assignment| assignment.nodes.contains(own));
+        let is_successor = assignment.is_some_and(|assignment| assignment.successors.contains(own));
+        let is_routed = assignment.is_some_and(|assignment| assignment.routed);
+        // A successor may take over at any time, so it needs the rules too. One that had a role has them already.
+        let is_new_successor = is_successor && !is_routed && !self.responder.has_role(ip);
+        let needs_rules = is_assigned || is_new_successor;
+
+        // For the responder, a Routed address is one to give up.
+        if is_routed || !needs_rules {
+            self.responder.assign(now(), ip, assignment, pending.freshness);
+        }
+        let needs_route = is_assigned && is_routed;
+        if !needs_route {
+            // A pending address may have a route from an earlier run.
+            let was_pending = self.pending.remove(&ip).is_some();
+            if was_pending || self.export.contains(ip) {
+                self.export.set(ip, false);
+            }
+        }
+        if needs_rules {
+            self.pending.insert(ip, pending);
+            self.responder.prepare(ip, assignment);
+        }
+        if is_assigned {
+            self.assigned.insert(ip);
+        } else {
+            self.assigned.remove(&ip);
+        }
+    }
+
+    /// Starts to announce, watch or export the addresses whose rules are in the kernel.
+    pub(super) fn activate_programmed(&mut self) {
+        if self.pending.is_empty() {
+            return;
+        }
+        let applied = self.context.progress.borrow().applied;
+        let now = now();
+        for (ip, pending) in std::mem::take(&mut self.pending) {
+            if pending.revision > applied {
+                self.pending.insert(ip, pending);
+                continue;
+            }
+            match self.assignments.get(ip) {
+                Some(assignment) if assignment.routed => self.export.set(ip, true),
+                assignment => self.responder.assign(now, ip, assignment, pending.freshness),
+            }
+        }
+    }
+}
+
+/// Doubt and confirmation.
+impl Announcer {
+    /// Called whenever the stream starts or ends, because an end and the next start may be seen as one change.
+    pub(super) fn doubt_view(&mut self) {
+        let now = now();
+        self.doubt_pending();
+        self.responder.modify_all(|ownership| ownership.disconnected(now));
+    }
+
+    /// Marks the assignments that wait for their rules, because this node may have missed a later one.
+    pub(super) fn doubt_pending(&mut self) {
+        for pending in self.pending.values_mut() {
+            pending.freshness = Freshness::MayBeStale;
+        }
+    }
+
+    pub(super) fn ask_for_confirmation(&mut self) -> Confirmation {
+        let link = self.context.link.clone();
+        let asked_at = now();
+        self.confirm_after = asked_at + CONFIRM_INTERVAL;
+        Box::pin(async move {
+            let is_confirmed = link.confirm_view().await;
+            is_confirmed.then_some(asked_at)
+        })
+    }
+
+    /// A server has confirmed that the view holds all changes up to `asked_at`.
+    pub(super) fn confirm(&mut self, asked_at: Duration) {
+        let now = self.wake();
+        // The answer to a request from before a stall may have waited in a buffer.
+        let has_stalled_since = self.resumed_at.is_some_and(|at| at > asked_at);
+        let freshness = if has_stalled_since { Freshness::MayBeStale } else { Freshness::Fresh };
+        // The confirmed view may have taken addresses away, so it is read first.
+        let has_view = self.read_view(freshness);
+        if has_view {
+            self.responder.modify_all(|ownership| ownership.confirmed(now, asked_at));
+        }
+    }
+}
+
+fn other_hosts(view: &NodeView, own: &str, servers: &[SocketAddr]) -> Hosts {
+    let mut nodes = BTreeMap::new();
+    for node in view.nodes.values() {
+        if node.name == own {
+            continue;
+        }
+        // Only IP addresses can be probed.
+        let addresses = node.addresses.iter().filter_map(|address| address.parse().ok()).collect();
+        nodes.insert(NodeId::new(&node.name), Node { name: node.name.clone(), addresses });
+    }
+    Hosts { nodes, servers: servers.iter().map(SocketAddr::ip).collect() }
+}
