@@ -1,9 +1,9 @@
 //! The agent's configuration.
 
+use crate::failover::shutdown::StopHandle;
 use crate::pods::workload::Settings;
 use crate::services::reconcile::status::AgentStatus;
 use crate::services::traffic::TrafficHandle;
-use crate::shutdown::StopHandle;
 use fairlead_proto::token::JoinToken;
 use ipnet::IpNet;
 use std::collections::BTreeMap;

@@ -16,21 +16,19 @@ pub mod config;
 pub mod diagnostics;
 mod dns;
 mod error;
+mod failover;
 #[path = "../../proto/failover_timers.rs"]
 mod failover_timers;
 pub mod host;
-pub mod host_monitor;
 pub mod kernel;
 mod load_balancer;
 mod packet;
 #[path = "../packet_path.rs"]
 mod packet_path;
-mod path;
 mod pods;
 mod run;
 mod runtime;
 mod services;
-pub mod shutdown;
 pub mod sync;
 
 pub use config::{Config, DnsListen, DnsOptions, Mode, RunOptions, Security};
@@ -48,6 +46,7 @@ pub use services::traffic::TrafficHandle;
 
 // Other crates know these modules by their own names.
 pub use cluster::{server_link, view};
+pub use failover::{host_monitor, shutdown};
 pub use load_balancer::announce;
 pub use pods::{readiness as probe, workload};
 pub use runtime::metrics;

@@ -66,8 +66,8 @@ pub mod health {
 }
 
 pub mod host_monitor {
+    use crate::failover::host_monitor::{Options, SilentHosts, start_with};
     use crate::host::conditions::Reporter;
-    use crate::host_monitor::{Options, SilentHosts, start_with};
 
     pub fn start(
         node_name: String,

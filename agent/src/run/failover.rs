@@ -5,12 +5,12 @@ use super::workloads::Discovery;
 use crate::config::{Config, RunOptions};
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::error::AgentError;
+use crate::failover::host_monitor;
+use crate::failover::path_probe;
 use crate::host::conditions::Reporter;
-use crate::host_monitor;
 use crate::kernel::keeper::Inventory;
 use crate::load_balancer::address_hook;
 use crate::load_balancer::announce;
-use crate::path;
 use crate::services::outlier;
 use crate::services::shared_table::SharedTable;
 use crate::services::traffic;
@@ -42,7 +42,7 @@ pub(super) async fn start(
     metrics::gauge!("fairlead_agent_ejected_endpoints").set(0);
     metrics::gauge!("fairlead_agent_outlier_active_checks").set(0);
     metrics::gauge!("fairlead_agent_connections_uncounted").set(0);
-    path::register_metrics();
+    path_probe::register_metrics();
     if *mode == "dry-run" {
         return failover;
     }
@@ -84,7 +84,7 @@ pub(super) async fn start(
     let (support, addresses) = announce::start_with(context, announce_options, tasks, cancel);
     failover.support = Some(support);
 
-    let context = path::Context {
+    let context = path_probe::Context {
         facts: dataplane.facts.clone(),
         namespace: namespace.clone(),
         state_dir: config.state_dir.clone(),
@@ -98,7 +98,7 @@ pub(super) async fn start(
         shared_table,
         is_enabled: options.probe_paths,
     };
-    failover.paths = Some(path::start(context, tasks, cancel));
+    failover.paths = Some(path_probe::start(context, tasks, cancel));
 
     let monitor_options = host_monitor::Options {
         conditions: conditions.clone(),

@@ -6,7 +6,7 @@
 
 use super::certificate::NodeCertificate;
 use crate::diagnostics::queries::DataplaneQueries;
-use crate::path::Paths;
+use crate::failover::path_probe::Paths;
 use crate::pods::workload::report::WorkloadReporter;
 use crate::services::outlier::Ejections;
 use crate::services::reconcile::status::AgentStatus;

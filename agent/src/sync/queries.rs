@@ -8,8 +8,8 @@
 
 use super::Failover;
 use crate::diagnostics::queries::DataplaneQueries;
-use crate::host_monitor::check_host;
-use crate::path::Paths;
+use crate::failover::host_monitor::check_host;
+use crate::failover::path_probe::Paths;
 use crate::pods::policy::PolicyHandle;
 use crate::services::outlier::Ejections;
 use crate::services::traffic::TrafficHandle;

@@ -5,7 +5,7 @@
 //! being down.
 
 use crate::cluster::host_table::HostTable;
-use crate::host_monitor::SilentHosts;
+use crate::failover::host_monitor::SilentHosts;
 use fairlead_proto::host_check::connect_to_endpoints;
 use fairlead_proto::v1::{FailoverSupport, HostSuspicion};
 use futures::future::BoxFuture;

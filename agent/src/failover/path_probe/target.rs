@@ -372,8 +372,8 @@ fn parse_in_family(text: &str, family: Family) -> Option<IpAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::failover::path_probe::fixtures::{assigned, load_balancer, name, service, watched};
     use crate::load_balancer::announce::interfaces::Link;
-    use crate::path::fixtures::{assigned, load_balancer, name, service, watched};
 
     /// Lists the targets that n1 has for a Service with endpoints on n1 and n2, each as its controls or its reason.
     fn describe(item: &ServiceItem, scope: &Scope) -> Vec<String> {

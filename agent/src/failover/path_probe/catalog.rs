@@ -132,7 +132,7 @@ pub(super) fn keys_after<'a, K: Ord, V>(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::path::fixtures::{indexed, name, service};
+    use crate::failover::path_probe::fixtures::{indexed, name, service};
     use fairlead_proto::v1::ServiceItem;
 
     #[test]

@@ -273,7 +273,7 @@ impl Entry {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::path::fixtures::key;
+    use crate::failover::path_probe::fixtures::key;
 
     const SECOND: Duration = Duration::from_secs(1);
 

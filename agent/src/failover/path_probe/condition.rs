@@ -151,8 +151,8 @@ impl Reason {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::path::fixtures::key;
-    use crate::path::verdict::{Fault, Finding};
+    use crate::failover::path_probe::fixtures::key;
+    use crate::failover::path_probe::verdict::{Fault, Finding};
     use fairlead_proto::v1::PathOutcome;
 
     fn report(observer: &str, services: &[&str]) -> PathReport {

@@ -148,7 +148,7 @@ impl Holder {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::path::fixtures::watched;
+    use crate::failover::path_probe::fixtures::watched;
     use std::collections::BTreeSet;
 
     fn turns(watched: &[WatchedAddress], rounds: usize) -> Vec<Turn> {

@@ -76,7 +76,7 @@ impl Rotation {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::path::fixtures::{indexed, name};
+    use crate::failover::path_probe::fixtures::{indexed, name};
     use std::collections::BTreeSet;
 
     #[test]

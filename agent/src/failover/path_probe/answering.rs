@@ -91,7 +91,7 @@ impl Answering {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::path::verdict::Resets;
+    use crate::failover::path_probe::verdict::Resets;
 
     fn node() -> Answerer {
         Answerer { node: "n2".into(), family: Family::V4 }

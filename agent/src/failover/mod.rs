@@ -1,0 +1,9 @@
+//! Finds out when traffic has to leave a host.
+//!
+//! - [`host_monitor`] notices that another host is dead.
+//! - [`path_probe`] notices that a running host cannot carry a Service's packets.
+//! - [`shutdown`] hands this node's traffic over before it stops.
+
+pub mod host_monitor;
+pub(crate) mod path_probe;
+pub mod shutdown;
