@@ -4,9 +4,10 @@ use super::*;
 use crate::controller::consistency_check;
 use crate::pki::Identity;
 use crate::runtime::alarms::Alarms;
+use crate::runtime::open_files::Port;
 use crate::runtime::time::stamp;
 use crate::storage::raft_types;
-use crate::transport::listener::{ListenSocket, Security, connections};
+use crate::transport::listener::{ListenSocket, Security, port_connections};
 use fairlead_proto::internal::v1::{self as wire, command};
 use fairlead_proto::tls::Transport;
 use fairlead_proto::v1::{DataplaneRequest, DataplaneResponse, MemberStatus, TransferRequest};
@@ -60,7 +61,7 @@ async fn accepted_connections_set_tcp_nodelay() {
     let listener = ListenSocket::open("127.0.0.1:0".parse().unwrap()).await.unwrap();
     let address = listener.local_addr().unwrap();
     let (_client, accepted) = tokio::join!(tokio::net::TcpStream::connect(address), async {
-        connections(listener, Security::Plain).next().await
+        port_connections(listener, Security::Plain, None, Port::Peer).next().await
     });
     assert!(accepted.unwrap().tcp().unwrap().nodelay().unwrap());
 }

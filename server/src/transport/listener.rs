@@ -129,13 +129,6 @@ impl ListenSocket {
     }
 }
 
-/// Accepts connections for a test, as the gRPC port does without a revocation list.
-#[cfg(test)]
-#[must_use]
-pub fn connections(listener: ListenSocket, security: Security) -> ReceiverStream<Connection> {
-    port_connections(listener, security, None, Port::Grpc)
-}
-
 /// Spawns an accept loop and returns the stream of established connections, within the share of open files that `port`
 /// has. A connection fails once `revocations` contains its client certificate.
 pub(crate) fn port_connections(

@@ -2,8 +2,9 @@
 //! path.
 
 use super::*;
+use crate::runtime::open_files::Port;
 use crate::transport::grpc::framed::{Framed, SendFuture};
-use crate::transport::listener::{ListenSocket, Security, connections};
+use crate::transport::listener::{ListenSocket, Security, port_connections};
 use bytes::Bytes;
 use h2::client::SendRequest;
 use h2::{RecvStream, SendStream};
@@ -60,7 +61,12 @@ impl TestServer {
             respond(request.uri().path().to_owned(), sent).map(Ok::<_, Infallible>).boxed()
         });
         let limits = Limits { connections: 2, tasks, ..Limits::CLIENTS };
-        let task = tokio::spawn(run_server(connections(port, Security::Plain), service, limits, cancel.clone()));
+        let task = tokio::spawn(run_server(
+            port_connections(port, Security::Plain, None, Port::Grpc),
+            service,
+            limits,
+            cancel.clone(),
+        ));
         Self { address, calls, cancel, task }
     }
 
