@@ -1,14 +1,10 @@
 //! Starts the tasks of fast failover: outlier ejection, address announcement, path probes and host monitoring.
 //! The connection counters start here too, because they share a table with these tasks.
 
-use super::workloads::Discovery;
-use crate::config::{Config, RunOptions};
-use crate::diagnostics::queries::DataplaneQueries;
+use super::context::Context;
 use crate::error::AgentError;
 use crate::failover::host_monitor;
 use crate::failover::path_probe;
-use crate::host::conditions::Reporter;
-use crate::kernel::keeper::Inventory;
 use crate::load_balancer::address_hook;
 use crate::load_balancer::announce;
 use crate::services::outlier;
@@ -17,7 +13,6 @@ use crate::services::traffic;
 use crate::sync::Failover;
 use fairlead_proto::tasks::Tasks;
 use std::ops::RangeInclusive;
-use tokio_util::sync::CancellationToken;
 
 /// The routing tables that the kernel itself uses: unspecified, compat, default, main and local.
 const RESERVED_TABLES: [u32; 5] = [0, 252, 253, 254, 255];
@@ -25,16 +20,8 @@ const RESERVED_TABLES: [u32; 5] = [0, 252, 253, 254, 255];
 const ANNOUNCE_RATES: RangeInclusive<u32> = 5..=10_000;
 
 /// Starts the tasks, except in dry-run mode, and returns their connections to the sync stream.
-pub(super) async fn start(
-    config: &Config,
-    options: &RunOptions,
-    dataplane: &DataplaneQueries,
-    conditions: &Reporter,
-    inventory: &Inventory,
-    tasks: &mut Tasks,
-    cancel: &CancellationToken,
-) -> Failover {
-    let DataplaneQueries { mode, namespace, shared, progress, .. } = dataplane;
+pub(super) async fn start(context: &Context, tasks: &mut Tasks) -> Failover {
+    let Context { config, options, mode, facts, namespace, shared, progress, inventory, host, cancel } = context;
     let mut failover = Failover::default();
     // The gauges exist even if their tasks do not run.
     metrics::gauge!("fairlead_agent_addresses", "state" => "owner").set(0);
@@ -43,12 +30,11 @@ pub(super) async fn start(
     metrics::gauge!("fairlead_agent_outlier_active_checks").set(0);
     metrics::gauge!("fairlead_agent_connections_uncounted").set(0);
     path_probe::register_metrics();
-    if *mode == "dry-run" {
+    if context.is_dry_run() {
         return failover;
     }
 
-    let context =
-        traffic::Context { facts: dataplane.facts.clone(), namespace: namespace.clone(), shared: shared.clone() };
+    let context = traffic::Context { facts: facts.clone(), namespace: namespace.clone(), shared: shared.clone() };
     let counters = traffic::start(context, &options.traffic, tasks, cancel);
     failover.traffic = options.traffic.clone();
     let shared_table = SharedTable::new(mode, inventory.clone(), counters);
@@ -73,7 +59,7 @@ pub(super) async fn start(
         export_table: options.export_table,
     };
     let announce_options = announce::Options {
-        conditions: conditions.clone(),
+        conditions: host.reporter(),
         client_failures: failover.ejections.client_failures(),
         failing_locally: failover.ejections.failing_locally(),
         hook: failover.hook.subscribe(),
@@ -85,13 +71,13 @@ pub(super) async fn start(
     failover.support = Some(support);
 
     let context = path_probe::Context {
-        facts: dataplane.facts.clone(),
+        facts: facts.clone(),
         namespace: namespace.clone(),
         state_dir: config.state_dir.clone(),
         shared: shared.clone(),
         progress: progress.clone(),
         link: failover.link.clone(),
-        reporter: conditions.clone(),
+        reporter: host.reporter(),
         addresses,
         client_failures: failover.ejections.client_failures(),
         inventory: inventory.clone(),
@@ -101,7 +87,7 @@ pub(super) async fn start(
     failover.paths = Some(path_probe::start(context, tasks, cancel));
 
     let monitor_options = host_monitor::Options {
-        conditions: conditions.clone(),
+        conditions: host.reporter(),
         memory: Some(host_monitor::Memory::load(&config.state_dir).await),
         // A node in a namespace of its own is not a host that other nodes could check.
         sends_probes: options.monitor_hosts && namespace.is_none(),
@@ -113,34 +99,18 @@ pub(super) async fn start(
 }
 
 /// Returns what the address hook needs, or `None` if this agent serves none.
-pub(super) fn hook_context(
-    config: &Config,
-    dataplane: &DataplaneQueries,
-    failover: &Failover,
-    reporter: Reporter,
-) -> Option<address_hook::Context> {
-    if dataplane.mode == "dry-run" || fairlead_proto::simulation::is_enabled() {
+pub(super) fn hook_context(context: &Context, failover: &Failover) -> Option<address_hook::Context> {
+    if context.is_dry_run() || fairlead_proto::simulation::is_enabled() {
         return None;
     }
     Some(address_hook::Context {
-        node: config.node_name.clone(),
-        state_dir: config.state_dir.clone(),
-        shared: dataplane.shared.clone(),
+        node: context.config.node_name.clone(),
+        state_dir: context.config.state_dir.clone(),
+        shared: context.shared.clone(),
         link: failover.link.clone(),
-        reporter,
+        reporter: context.host.reporter(),
         status: failover.hook.clone(),
     })
-}
-
-pub(super) fn start_address_hook(
-    context: Option<address_hook::Context>,
-    discovery: &Discovery,
-    tasks: &mut Tasks,
-    cancel: &CancellationToken,
-) {
-    if let Some(context) = context {
-        tasks.spawn_infallible("address hook", address_hook::serve(context, discovery.channel.clone(), cancel.clone()));
-    }
 }
 
 /// Rejects the tables in which the exported routes would affect the host's own traffic.
@@ -164,6 +134,7 @@ pub(super) fn validate_announce_rate(rate: u32) -> Result<(), AgentError> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::config::RunOptions;
 
     #[test]
     fn announce_rate_has_limits() {

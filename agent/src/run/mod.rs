@@ -5,6 +5,7 @@
 
 #[cfg(test)]
 mod base_chains;
+mod context;
 mod failover;
 pub(crate) mod feature_trial;
 pub mod modes;

@@ -1,22 +1,12 @@
 //! Sets up the pod network's task.
 
-use crate::cluster::view::shared::SharedView;
-use crate::config::{Config, RunOptions};
-use crate::host::Host;
-use crate::kernel::keeper::Inventory;
+use super::context::Context;
 use crate::pods::network::{Inputs, Options, PodNetwork, Probes};
 use crate::pods::workload::containers::link::EngineLink;
-use std::sync::Arc;
 
 /// Opens the task, unless the agent leaves the host's network alone.
-pub(super) async fn open(
-    config: &Config,
-    run_options: &RunOptions,
-    shared: &Arc<SharedView>,
-    host: &Host,
-    engines: &EngineLink,
-    inventory: &Inventory,
-) -> Option<PodNetwork> {
+pub(super) async fn open(context: &Context, engines: &EngineLink) -> Option<PodNetwork> {
+    let Context { config, options: run_options, shared, inventory, host, .. } = context;
     // There is no controller in dry-run mode.
     let controller = host.controller.as_ref().filter(|_| run_options.manage_network)?;
     let options = Options {

@@ -4,6 +4,7 @@
 //! back to the sync task, which acknowledges it. The other tasks read the view or the progress, and hand their reports
 //! to the sync task.
 
+use super::context::Context;
 use super::{failover, modes, node_ips, pod_network, policy, workloads};
 use crate::cluster::view::shared::{ClusterFacts, SharedView};
 use crate::cluster::view::store::{SavedState, ViewStore};
@@ -17,6 +18,7 @@ use crate::kernel::Kernel;
 use crate::kernel::keeper::Inventory;
 use crate::kernel::keeper::keep_strays_out;
 use crate::kernel::prefix_history::PrefixHistory;
+use crate::load_balancer::address_hook;
 use crate::plan::{ChainNames, NodeFacts, Plane};
 use crate::pods::readiness::ProbeController;
 use crate::pods::workload::containers::link::EngineLink;
@@ -24,7 +26,6 @@ use crate::pods::workload::systemd::Bus;
 use crate::services::health_check_port::HealthChecks;
 use crate::services::reconcile::Reconciler;
 use crate::services::reconcile::consistent_read::KernelReader;
-use crate::services::reconcile::drift_reports::DriftReports;
 use crate::services::reconcile::status::Progress;
 use crate::services::reset;
 use crate::sync::certificate::NodeCertificate;
@@ -79,52 +80,33 @@ impl Startup {
     /// Runs the agent on `kernel` until it is cancelled or a task exits.
     pub(super) async fn serve<P: Plane>(self, kernel: Arc<dyn Kernel<P>>) -> Result<(), AgentError> {
         let Self { config, options, store, loaded, facts, namespace, certificate, dns, mut tasks, cancel, .. } = self;
-        let (node_ip, other_node_ip) = (self.node_ip, watch::Sender::new(self.other_node_ip));
+        let node_ip = self.node_ip;
+        let other_node_ip = watch::Sender::new(self.other_node_ip);
         let has_saved_rules = loaded.view.revision > 0;
         let mode = kernel.mode();
-        let names = facts.names.clone();
-        let node_name = facts.node_name.clone();
-        let prefix_history = record_chain_prefix(&config, &names, mode);
+        let prefix_history = record_chain_prefix(&config, &facts.names, mode);
         tracing::info!(node = config.node_name, mode, %node_ip, revision = loaded.view.revision, "starting agent");
 
-        // The state that the tasks share. The view starts as the saved one, so the node works without a server.
+        // The view starts as the saved one, so the node works without a server.
         let shared = Arc::new(SharedView::new(loaded.view, ClusterFacts::from(&facts)));
         shared.set_patience(&loaded.cluster);
         let (progress_tx, progress) = watch::channel(Progress::default());
         let status = config.standing.clone();
         status.set_dataplane(mode, progress.clone());
-        // Each feature lists its own tables and chains here, so that diagnostics can compare them with the kernel.
         let inventory = Inventory::default();
 
-        // Diagnostics answer the servers' queries. They coordinate their kernel reads with the reconcile loop.
-        let (read_tx, read_rx) = mpsc::channel(READ_REQUEST_CAPACITY);
-        let drift_reports: Arc<DriftReports> = Arc::default();
-        let reader = KernelReader { kernel: kernel.clone(), asks: read_tx };
-        let inspect = WithInventory {
-            data_plane: Inspector { reader, facts: facts.clone() },
-            inventory: inventory.clone(),
-            namespace: namespace.clone(),
-        };
-        let dataplane = Arc::new(DataplaneQueries {
-            mode,
-            inspect: Box::new(inspect),
-            drifts: drift_reports.clone(),
-            facts: facts.clone(),
-            shared: shared.clone(),
-            namespace: namespace.clone(),
-            progress: progress.clone(),
-        });
-        let greeting = build_greeting(&config, mode, node_ip, self.other_node_ip);
-
-        // The host comes first, because the features after it report their problems as its conditions.
+        // The host comes first, because the features report their problems as its conditions.
         let host_options = host_options(&config, &options, mode, &inventory, other_node_ip.clone());
         let host = match mode {
             "dry-run" => Host::unmanaged(node_ip),
             _ => Host::start(host_options, &config.servers, node_ip, &mut tasks, &cancel).await?,
         };
+        let context = Context { config, options, mode, facts, namespace, shared, progress, inventory, host, cancel };
+        let Context { config, shared, inventory, host, cancel, .. } = &context;
+
         tasks.spawn_infallible("hangs", host::hangs::report(host.reporter(), cancel.clone()));
         let engines = EngineLink::default();
-        if let Some(task) = pod_network::open(&config, &options, &shared, &host, &engines, &inventory).await {
+        if let Some(task) = pod_network::open(&context, &engines).await {
             tasks.spawn_infallible("pod network", task.run(cancel.clone()));
         }
         shared.set_dns_address(dns.listener);
@@ -132,29 +114,32 @@ impl Startup {
             let address = address.with_inventory(inventory.clone());
             tasks.spawn_infallible("dns address", address.maintain(Some(host.reporter()), cancel.clone()));
         }
-        let failover =
-            failover::start(&config, &options, &dataplane, &host.reporter(), &inventory, &mut tasks, &cancel).await;
+        let failover = failover::start(&context, &mut tasks).await;
         let link = failover.link.clone();
         let ejections = failover.ejections.clone();
-        let hook = failover::hook_context(&config, &dataplane, &failover, host.reporter());
+        let hook = failover::hook_context(&context, &failover);
+
+        // Diagnostics coordinate their kernel reads with the reconcile loop.
+        let (read_tx, read_rx) = mpsc::channel(READ_REQUEST_CAPACITY);
+        let queries = Arc::new(dataplane_queries(&context, KernelReader { kernel: kernel.clone(), asks: read_tx }));
+        let drift_reports = queries.drifts.clone();
 
         // The sync client, and the workload discovery and probes whose reports it sends.
-        let sync = SyncClient::from_parts(
-            greeting,
-            certificate.clone(),
-            shared.clone(),
-            dataplane.clone(),
-            store,
-            loaded.cluster,
-        )
-        .with_status(status.clone())
-        .with_host(host.node_ip.clone(), host.report.clone())
-        .with_other_node_ip(other_node_ip.subscribe())
-        .with_failover(failover);
-        let (sync, discovery) = workloads::start(sync, &config, &shared, &host, engines, &mut tasks, &cancel)?;
-        let policy = policy::start(&config, &dataplane, &host, &discovery, &inventory, &mut tasks, &cancel).await;
-        let sync = sync.with_policy(policy);
-        failover::start_address_hook(hook, &discovery, &mut tasks, &cancel);
+        let greeting = build_greeting(config, mode, node_ip, self.other_node_ip);
+        let sync =
+            SyncClient::from_parts(greeting, certificate.clone(), shared.clone(), queries, store, loaded.cluster)
+                .with_status(status.clone())
+                .with_host(host.node_ip.clone(), host.report.clone())
+                .with_other_node_ip(other_node_ip.subscribe())
+                .with_failover(failover);
+        let (sync, discovery) = workloads::start(&context, sync, engines, &mut tasks)?;
+        let sync = sync.with_policy(policy::start(&context, &discovery, &mut tasks).await);
+
+        // The remaining tasks need only a few of its parts.
+        let Context { config, options, facts, namespace, shared, progress, inventory, host, cancel, .. } = context;
+        if let Some(hook) = hook {
+            tasks.spawn_infallible("address hook", address_hook::serve(hook, discovery.channel, cancel.clone()));
+        }
         let diagnosis = local_diagnosis::serve(config.state_dir.clone(), sync.local_diagnostics(), cancel.clone());
         tasks.spawn_infallible("local diagnosis", diagnosis);
         let bus = config.workloads.as_ref().map_or(Bus::Off, |settings| settings.systemd.clone());
@@ -165,7 +150,7 @@ impl Startup {
 
         // The reconciler subscribes to the view when it is created, which must be before the sync task changes the
         // view.
-        let reconciler = Reconciler::new(shared.clone(), kernel, facts, progress_tx)
+        let reconciler = Reconciler::new(shared.clone(), kernel, facts.clone(), progress_tx)
             .with_optimized_layout()
             .with_diagnostics(read_rx, drift_reports)
             .with_ejections(ejections.clone())
@@ -177,7 +162,7 @@ impl Startup {
         tasks.spawn_infallible("sync", sync.run(cancel.clone()));
         tasks.spawn_infallible("certificate", certificate.run(cancel.clone()));
         tasks.spawn_infallible("probe", probes.run(namespace.clone(), cancel.clone()));
-        let health_checks = HealthChecks::new(shared, node_name, progress.clone(), namespace.clone())
+        let health_checks = HealthChecks::new(shared, facts.node_name, progress.clone(), namespace.clone())
             .with_failing_locally(ejections.failing_locally());
         tasks.spawn_infallible("health", health_checks.run(cancel.clone()));
         if let Some(opened) = config.opened.clone() {
@@ -186,10 +171,28 @@ impl Startup {
         if mode != "dry-run" {
             tasks.spawn_infallible("stray tables", keep_strays_out(namespace.clone(), inventory, cancel.clone()));
         }
-        let switch = modes::clean_previous_modes(mode, namespace, names, prefix_history, progress, cancel.clone());
+        let switch = modes::clean_previous_modes(mode, namespace, facts.names, prefix_history, progress, cancel);
         tasks.spawn_infallible("switch", switch);
 
         run_until_exit(tasks).await
+    }
+}
+
+/// Returns what answers the servers' queries about this node's rules.
+fn dataplane_queries<P: Plane>(context: &Context, reader: KernelReader<P>) -> DataplaneQueries {
+    let inspect = WithInventory {
+        data_plane: Inspector { reader, facts: context.facts.clone() },
+        inventory: context.inventory.clone(),
+        namespace: context.namespace.clone(),
+    };
+    DataplaneQueries {
+        mode: context.mode,
+        inspect: Box::new(inspect),
+        drifts: Arc::default(),
+        facts: context.facts.clone(),
+        shared: context.shared.clone(),
+        namespace: context.namespace.clone(),
+        progress: context.progress.clone(),
     }
 }
 

@@ -1,10 +1,8 @@
 //! Starts workload discovery and the hold socket.
 
-use crate::cluster::view::shared::SharedView;
-use crate::config::Config;
+use super::context::Context;
 use crate::dns::container_names;
 use crate::error::AgentError;
-use crate::host::Host;
 use crate::pods::workload::containers::link::EngineLink;
 use crate::pods::workload::containers::permission;
 use crate::pods::workload::discovered::Discovered;
@@ -16,7 +14,6 @@ use crate::sync::SyncClient;
 use fairlead_proto::tasks::Tasks;
 use std::sync::Arc;
 use tokio::sync::watch;
-use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 
 /// What other tasks get from workload discovery.
@@ -30,14 +27,12 @@ pub(super) struct Discovery {
 
 /// Starts workload discovery if it is configured. Returns `sync`, set up to send the workload report.
 pub(super) fn start(
+    context: &Context,
     sync: SyncClient,
-    config: &Config,
-    shared: &Arc<SharedView>,
-    host: &Host,
     engines: EngineLink,
     tasks: &mut Tasks,
-    cancel: &CancellationToken,
 ) -> Result<(SyncClient, Discovery), AgentError> {
+    let Context { config, shared, host, cancel, .. } = context;
     let Some(settings) = config.workloads.clone() else {
         // Without discovery, the workloads are known from the start: there are none.
         let (_, no_workloads) = watch::channel(Some(Arc::default()));
