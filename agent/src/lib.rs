@@ -1,11 +1,10 @@
 //! The agent of one node. It keeps the kernel's rules in line with the cluster's Services, and reports the node's pods.
 //!
-//! [`sync`] applies the servers' deltas to the [`view`], [`reconcile`] brings the kernel to that view, and [`probe`]
-//! checks the node's pods. [`plan`] alone decides what the rules are, and [`kernel`] installs them.
+//! [`sync`] applies the servers' deltas to the view in `cluster`. `services` brings the kernel to that view: [`plan`]
+//! alone decides what the rules are, and [`kernel`] installs them. `pods` looks after the node's own pods,
+//! `load_balancer` attracts the traffic of LoadBalancer addresses, and `failover` finds the hosts that must lose theirs.
 //!
-//! For fast failover, [`outlier`] ejects failing endpoints, [`host_monitor`] detects dead hosts, [`announce`] attracts
-//! the traffic of LoadBalancer addresses, and [`shutdown`] hands it over. They reach the servers through [`server_link`].
-//! `path` tests Services with real packets, and `traffic` counts their clients' connections.
+//! The header of each folder says which others it may use, and the `tidy` test checks that.
 //!
 //! Invariant: losing the servers, or stopping or restarting the agent, removes no rule.
 

@@ -3,6 +3,8 @@
 //! - [`view`] has what the servers have sent: Services, endpoints, nodes and policies.
 //! - [`host_table`] has what the node has found out itself, by pinging other hosts.
 //! - [`server_link`] lets a task tell the servers something.
+//!
+//! May use `runtime` and `packet`.
 
 pub(crate) mod host_table;
 pub mod server_link;

@@ -1,4 +1,6 @@
 //! Answers the diagnostic queries of `fairlead dataplane`, `trace`, `connectivity`, `check` and `why`.
+//!
+//! May use `cluster`, `kernel`, `services` and `pods`.
 
 pub mod connectivity;
 pub mod inspect;

@@ -6,6 +6,8 @@
 //! finds the fastest of them. `stream` opens a stream, and `hedge` a second one if the first is late. `standby` is a
 //! second process, which answers while no agent does. `container_names` keeps Services and containers of the same name
 //! apart.
+//!
+//! May use `runtime`, `cluster`, `kernel`, `host`, `pods` and `sync`.
 
 pub(crate) mod container_names;
 mod followed_zone;

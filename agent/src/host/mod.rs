@@ -7,6 +7,8 @@
 //!
 //! Invariant: traffic that is not for a Service behaves as it would without the agent, and [`clean`] undoes every
 //! change. The exception is IPVS mode with a pod network, which turns on `ip_forward` and leaves it on.
+//!
+//! May use `runtime`, `packet` and `kernel`.
 
 mod bridges;
 pub mod conditions;

@@ -3,6 +3,8 @@
 //!
 //! Invariant: a rejected transaction changes nothing. A batch can span several transactions, so after a failed batch
 //! the kernel must be read again.
+//!
+//! May use `runtime` and `packet`.
 
 pub mod capabilities;
 pub(crate) mod catalog;

@@ -2,6 +2,8 @@
 //!
 //! [`announce`] does so with ARP, NDP or exported routes. Where a cloud ignores those, [`address_hook`] runs the
 //! administrator's program.
+//!
+//! May use `runtime`, `packet`, `cluster`, `kernel`, `host`, `services` and `pods`.
 
 pub(crate) mod address_hook;
 pub mod announce;

@@ -10,6 +10,8 @@
 //! Invariants:
 //! - A parser takes any bytes without a panic, and returns `None` for what it does not accept.
 //! - Nothing here depends on another module of the agent. What a packet means to a feature belongs to that feature.
+//!
+//! May use no other folder.
 
 pub mod arp;
 pub mod bpf;

@@ -3,6 +3,8 @@
 //! - [`workload`] finds files, systemd units and containers, and registers them as pods.
 //! - [`readiness`] runs their probes.
 //! - [`network`] connects containers across hosts, and [`policy`] enforces NetworkPolicies.
+//!
+//! May use `runtime`, `packet`, `cluster`, `kernel`, `host` and `services`.
 
 pub(crate) mod network;
 pub(crate) mod policy;

@@ -2,6 +2,9 @@
 //!
 //! This file checks the configuration, loads the saved state and selects the data plane. `startup` then starts the
 //! tasks.
+//!
+//! May use `runtime`, `cluster`, `kernel`, `host`, `services`, `pods`, `load_balancer`, `failover`, `diagnostics`,
+//! `sync` and `dns`.
 
 #[cfg(test)]
 mod base_chains;

@@ -1,4 +1,6 @@
 //! What all tasks need: timers, metrics, local sockets, and ways to cope with a hung disk or a busy host.
+//!
+//! May use no other folder.
 
 pub(crate) mod disk_worker;
 pub(crate) mod last_error;

@@ -4,6 +4,8 @@
 //! - [`outlier`] ejects the endpoints that fail for this node's clients, and [`reset`] ends their connections.
 //! - [`traffic`] counts connections. Its rules and those of `outlier` are in the [`shared_table`].
 //! - [`health_check_port`] tells outside load balancers whether this node has endpoints.
+//!
+//! May use `runtime`, `packet`, `cluster`, `kernel` and `host`.
 
 pub mod health_check_port;
 pub mod outlier;

@@ -7,6 +7,8 @@
 //! Invariant: a revision is acknowledged only after the kernel is programmed and the revision has been written to the
 //! state directory (a write that fails is logged, and one that hangs is awaited for only a second). If an update does
 //! not apply, the view is discarded and requested in full, while the kernel keeps its rules.
+//!
+//! May use `runtime`, `cluster`, `kernel`, `host`, `services`, `pods`, `load_balancer`, `failover` and `diagnostics`.
 
 pub mod certificate;
 mod contact;

@@ -25,6 +25,25 @@ fn top_level_modules_have_no_import_cycles() {
 }
 
 #[test]
+fn agent_folders_use_only_what_their_headers_allow() {
+    let sources = crate_sources("agent");
+    let header_of = |folder: &str| sources.iter().find(|source| source.path == format!("agent/src/{folder}/mod.rs"));
+    let mut violations = Vec::new();
+    for (folder, imports) in import_graph("agent/src/", &sources) {
+        let Some(header) = header_of(&folder) else { continue };
+        let Some((_, rest)) = header.text.split_once("//! May use ") else {
+            violations.push(format!("{} does not say what it may use", header.path));
+            continue;
+        };
+        let allowed = rest.split('.').next().unwrap();
+        let folders = imports.iter().filter(|name| *name != "compat" && header_of(name).is_some());
+        let forbidden = folders.filter(|name| !allowed.contains(&format!("`{name}`")));
+        violations.extend(forbidden.map(|name| format!("{} does not allow {name}", header.path)));
+    }
+    assert_none(violations);
+}
+
+#[test]
 fn cycle_check_sees_every_form_of_import() {
     let cycle = |b: &str| {
         let files = [("lib.rs", "pub use a::{Other, Thing};"), ("a/inner.rs", "use crate::b::B;"), ("b.rs", b)];
