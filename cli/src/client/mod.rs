@@ -15,6 +15,7 @@ mod fetch;
 mod files;
 #[cfg(test)]
 mod fuzz;
+mod installation;
 mod jsonpath;
 mod kinds;
 mod known_servers;
@@ -189,7 +190,7 @@ impl GlobalOptions {
             Some(path) => Some(config::read(path)?),
             None if self.insecure => None,
             None => match config::running_dev_config().filter(|_| !has_connection_flags) {
-                None => setup::default_client_config()?,
+                None => installation::default_client_config()?,
                 dev => dev,
             },
         };
@@ -270,7 +271,7 @@ pub async fn run(global: GlobalOptions, name: &str, verb: Verb, command_tree: fn
                 failure => matches!(failure, Failure::Connection(_)),
             };
             if let Some(advice) =
-                (is_unreachable && global.config.is_none()).then(setup::stopped_server_advice).flatten()
+                (is_unreachable && global.config.is_none()).then(installation::stopped_server_advice).flatten()
             {
                 eprintln!("hint: {advice}");
             }
@@ -281,9 +282,9 @@ pub async fn run(global: GlobalOptions, name: &str, verb: Verb, command_tree: fn
 
 async fn dispatch(global: &GlobalOptions, verb: Verb, command_tree: fn() -> Command) -> Result<(), Failure> {
     match verb {
-        Verb::Init(args) => setup::init::run(global, &args).await.map_err(setup::command_failure),
-        Verb::Join(args) => setup::join::run(global, &args).await.map_err(setup::command_failure),
-        Verb::Leave(args) => setup::leave::run(&args).await.map_err(setup::command_failure),
+        Verb::Init(args) => setup::init::run(global, &args).await.map_err(installation::command_failure),
+        Verb::Join(args) => setup::join::run(global, &args).await.map_err(installation::command_failure),
+        Verb::Leave(args) => setup::leave::run(&args).await.map_err(installation::command_failure),
         Verb::Apply(args) => apply::run(global, &args).await,
         Verb::Create(args) => create::run(global, *args).await,
         Verb::Replace(args) => create::replace(global, &args).await,

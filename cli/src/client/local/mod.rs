@@ -9,8 +9,8 @@ pub mod objects;
 pub mod status;
 pub mod why;
 
-use crate::client::setup::installed::Installed;
-use crate::client::setup::layout::{ADMIN_CONFIG, ADMIN_LINK};
+use crate::client::installation::installed::Installed;
+use crate::client::installation::layout::{ADMIN_CONFIG, ADMIN_LINK};
 use crate::options::GlobalOptions;
 use crate::system::files;
 use fairlead_agent::sync::local_diagnosis;

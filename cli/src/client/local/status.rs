@@ -3,9 +3,8 @@
 use super::LocalNode;
 use crate::client::failure::Failure;
 use crate::client::plural::counted;
-use crate::client::verbs::status::node_to_json;
 use crate::console::escape_line;
-use fairlead_proto::v1::DataplaneQuery;
+use fairlead_proto::v1::{DataplaneQuery, NodeProgress};
 use serde_json::{Value, json};
 
 /// Returns the status as text, and as the part of the cluster's JSON status that a node knows.
@@ -40,4 +39,20 @@ pub async fn fetch(local: &LocalNode) -> Result<(String, Value), Failure> {
         "nodes": [node_to_json(&node)],
     });
     Ok((lines.iter().map(|line| format!("{}\n", escape_line(line))).collect(), value))
+}
+
+/// Returns a node as the JSON status lists it.
+pub fn node_to_json(node: &NodeProgress) -> Value {
+    json!({
+        "name": node.name,
+        "live": node.live,
+        "acknowledged": node.acknowledged,
+        "lag": node.lag,
+        "mode": node.mode,
+        "error": node.error,
+        "server": node.server,
+        "silentMs": node.silent_ms,
+        "version": node.version,
+        "commit": node.commit,
+    })
 }

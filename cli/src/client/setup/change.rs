@@ -2,17 +2,19 @@
 //!
 //! Invariant: the node, its exposures and its rules stay. A flag that is not given keeps the earlier choice.
 
-use super::addresses::{self, HostAddress};
-use super::hosts_client::{OwnIdentity, known_servers};
-use super::install::{Installation, has_joined};
-use super::installed::Installed;
+use super::install::Installation;
 use super::join::{self, NEW_TOKEN_ADVICE, OTHER_CLUSTER};
-use super::layout::{PEER_PORT, SERVER};
-use super::plan::{AddressChoice, Plan, ServerPlan};
-use super::preflight::{self, Purpose};
-use super::record::Record;
-use super::restore::Restore;
-use super::{HostArgs, firewall, membership, program};
+use super::{membership, program};
+use crate::client::installation::addresses::{self, HostAddress};
+use crate::client::installation::hosts_client::{OwnIdentity, known_servers};
+use crate::client::installation::installed::Installed;
+use crate::client::installation::installed::has_joined;
+use crate::client::installation::layout::{PEER_PORT, SERVER};
+use crate::client::installation::plan::{AddressChoice, Plan, ServerPlan};
+use crate::client::installation::preflight::{self, Purpose};
+use crate::client::installation::record::Record;
+use crate::client::installation::restore::Restore;
+use crate::client::installation::{HostArgs, firewall};
 use crate::options::join_token::AddressedToken;
 use crate::options::{GlobalOptions, read_small_file};
 use crate::system::machine;

@@ -1,12 +1,13 @@
 //! The `init` command, which creates a cluster on this host.
 
 use super::install::{Installation, admin_session, describe_backups};
-use super::layout::GRPC_PORT;
-use super::plan::{Plan, ServerPlan};
-use super::preflight::{self, Purpose, require_unchanged};
-use super::record::{Phase, Record};
-use super::restore::{self, Restore};
-use super::{HostArgs, addresses, change, program, request_error};
+use super::{change, program};
+use crate::client::installation::layout::GRPC_PORT;
+use crate::client::installation::plan::{Plan, ServerPlan};
+use crate::client::installation::preflight::{self, Purpose, require_unchanged};
+use crate::client::installation::record::{Phase, Record};
+use crate::client::installation::restore::{self, Restore};
+use crate::client::installation::{HostArgs, addresses, request_error};
 use crate::client::verbs::network::{EnableArgs, Transport};
 use crate::client::verbs::{access, token};
 use crate::console::write_lines;

@@ -1,13 +1,17 @@
 //! Carries out a plan: installs, configures and starts the daemons, and undoes that after a failure.
 
-use super::config_file::{self, Settings};
-use super::hosts_client::{OwnIdentity, known_servers};
-use super::installed::Installed;
-use super::layout::{ADMIN_CONFIG, ADMIN_LINK, AGENT, BACKUP_DIR, DNS_PORT, Daemon, SERVER, STANDBY_UNIT};
-use super::plan::Plan;
-use super::record::{Phase, Record};
-use super::{HostArgs, Steps, join, leave, membership, program, request_error, uninstall, units};
+use super::{join, leave, membership, program, uninstall, units};
 use crate::client::Session;
+use crate::client::installation::config_file::{self, Settings};
+use crate::client::installation::hosts_client::{OwnIdentity, known_servers};
+use crate::client::installation::installed::Installed;
+use crate::client::installation::installed::has_joined;
+use crate::client::installation::layout::{
+    ADMIN_CONFIG, ADMIN_LINK, AGENT, BACKUP_DIR, DNS_PORT, Daemon, SERVER, STANDBY_UNIT,
+};
+use crate::client::installation::plan::Plan;
+use crate::client::installation::record::{Phase, Record};
+use crate::client::installation::{HostArgs, Steps, request_error};
 use crate::client::verbs::manifests::{ManifestWriter, WriteArgs, WriteMode};
 use crate::client::verbs::{members, modify, network};
 use crate::options::{GlobalOptions, read_small_file};
@@ -285,11 +289,6 @@ impl<'a> Installation<'a> {
         members::warn_of_two_voters(wait_for(SERVER.unit, "become a voter", CATCH_UP_TIMEOUT, voters).await?);
         Ok(())
     }
-}
-
-/// Returns whether the daemon has its certificate.
-pub fn has_joined(daemon: &Daemon) -> bool {
-    Path::new(daemon.data_dir).join(daemon.certificate).exists()
 }
 
 /// Connects as the administrator to the servers that this host's server knows.

@@ -1,16 +1,18 @@
 //! The `join` command, which adds this host to a cluster as a node, or as a server and a node.
 
-use super::hosts_client::{Client, REQUEST_TIMEOUT, hosts_error};
-use super::install::{Installation, describe_backups, has_joined};
-use super::layout::{AGENT, DAEMONS, GRPC_PORT, PEER_PORT, SERVER};
-use super::plan::{Plan, ServerPlan};
-use super::preflight::{self, Purpose};
-use super::record::{Phase, Record};
-use super::{HostArgs, addresses, change, program, request_error, units};
+use super::install::{Installation, describe_backups};
+use super::{change, program, units};
 use crate::client::config::parse_address;
 use crate::client::connect::ServerPool;
 use crate::client::diagnosis::check::host::ClockSkew;
 use crate::client::failure::{ConnectionCause, Failure};
+use crate::client::installation::hosts_client::{Client, REQUEST_TIMEOUT, hosts_error};
+use crate::client::installation::installed::has_joined;
+use crate::client::installation::layout::{AGENT, DAEMONS, GRPC_PORT, PEER_PORT, SERVER};
+use crate::client::installation::plan::{Plan, ServerPlan};
+use crate::client::installation::preflight::{self, Purpose};
+use crate::client::installation::record::{Phase, Record};
+use crate::client::installation::{HostArgs, addresses, request_error};
 use crate::client::retry::RequestKind;
 use crate::client::verbs::token::JoinRole;
 use crate::options::join_token::AddressedToken;

@@ -2,13 +2,14 @@
 //!
 //! Invariant: without `--force`, a voter's data is deleted only after the cluster has removed that voter.
 
-use super::hosts_client::{OwnIdentity, known_servers};
-use super::installed::Installed;
-use super::layout::{ADDRESS_HOOK_UNIT, AGENT, HELPER_UNITS, PODMAN_UNIT, SERVER, STANDBY_UNIT};
 use super::membership::{Membership, examine_member, is_own_address, unknown};
-use super::plan::Plan;
-use super::record::{Phase, Record};
-use super::{Steps, preflight, request_error, uninstall, units};
+use super::{uninstall, units};
+use crate::client::installation::hosts_client::{OwnIdentity, known_servers};
+use crate::client::installation::installed::Installed;
+use crate::client::installation::layout::{ADDRESS_HOOK_UNIT, AGENT, HELPER_UNITS, PODMAN_UNIT, SERVER, STANDBY_UNIT};
+use crate::client::installation::plan::Plan;
+use crate::client::installation::record::{Phase, Record};
+use crate::client::installation::{Steps, preflight, request_error};
 use crate::client::programmed::describe_laggard;
 use crate::client::verbs::members::warn_of_two_voters;
 use crate::client::verbs::network::removal::Leftovers;

@@ -1,7 +1,7 @@
 //! Asks the cluster whether it can do without this host's server.
 
-use super::hosts_client::OwnIdentity;
-use super::installed::Installed;
+use crate::client::installation::hosts_client::OwnIdentity;
+use crate::client::installation::installed::Installed;
 use fairlead_proto::v1::ClusterDescription;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 
@@ -68,12 +68,12 @@ fn may_remove_member(cluster: &ClusterDescription, is_own: fn(IpAddr) -> bool) -
 
 /// Returns whether `ip` leads to this host through NAT. It does not lead to a copy of the host.
 fn is_public_address(ip: IpAddr) -> bool {
-    let plan = super::record::Record::load().ok().flatten().and_then(|record| record.plan);
+    let plan = crate::client::installation::record::Record::load().ok().flatten().and_then(|record| record.plan);
     plan.is_some_and(|plan| plan.public_address() == Some(ip) && is_own_address(plan.address))
 }
 
 pub fn is_own_address(ip: IpAddr) -> bool {
-    match super::addresses::read() {
+    match crate::client::installation::addresses::read() {
         Ok(all) => ip.is_loopback() || all.iter().any(|address| address.ip == ip),
         Err(_) => UdpSocket::bind((ip, 0)).is_ok(),
     }

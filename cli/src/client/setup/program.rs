@@ -2,8 +2,8 @@
 //!
 //! Invariant: a file in `/etc` is replaced or removed only if it starts with [`HEADER`].
 
-use super::layout::{AGENT, PACKAGED_PROGRAM, UNIT_FILES};
-use super::record::Record;
+use crate::client::installation::layout::{AGENT, PACKAGED_PROGRAM, UNIT_FILES};
+use crate::client::installation::record::Record;
 use crate::options::read_small_file;
 use crate::system::{command, files};
 use anyhow::Context as _;

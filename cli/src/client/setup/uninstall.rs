@@ -1,12 +1,13 @@
 //! Removes what an installation has put on this host, once its daemons have stopped.
 
-use super::installed::{Installed, Settings};
-use super::layout::{
+use super::program;
+use crate::client::installation::installed::{Installed, Settings};
+use crate::client::installation::layout::{
     ADMIN_LINK, AGENT, BACKUP_DIR, DAEMONS, DIRECTORIES, Daemon, EXPOSED_HEADER, RECORD, SERVER, STATE_ROOT,
     SYSTEM_DIRECTORIES,
 };
-use super::record::Record;
-use super::{Steps, config_file, program};
+use crate::client::installation::record::Record;
+use crate::client::installation::{Steps, config_file};
 use crate::client::member_cache::MemberCache;
 use crate::options::read_small_file;
 use crate::system::systemd::{Unit, systemctl};

@@ -10,9 +10,9 @@ use crate::client::diagnosis::check::{
 use crate::client::diagnosis::findings::{Finding, Level, TextOrJson};
 use crate::client::diagnosis::policy;
 use crate::client::failure::Failure;
+use crate::client::installation::preflight::{self, Preview};
 use crate::client::local::{self, LocalNode};
 use crate::client::output::print;
-use crate::client::setup::preflight::{self, Preview};
 use crate::options::GlobalOptions;
 use crate::options::service_cidr::{configured_service_cidr, service_cidr};
 use clap::builder::FalseyValueParser;
@@ -203,7 +203,7 @@ async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Valu
     nodes::add_resolution(&mut node_results, expected.as_ref(), &dataplanes);
     nodes::add_path_failures(&mut node_results, &tests);
     sections.extend(nodes::sections(&node_results));
-    if let Some(advice) = crate::client::setup::moved_server_advice().filter(|_| global.config.is_none()) {
+    if let Some(advice) = crate::client::installation::moved_server_advice().filter(|_| global.config.is_none()) {
         let finding = Finding::wrong("this host's server cannot run", advice).with_topic(topic::MEMBERS);
         sections.insert(0, Section::new("this host", vec![finding]));
     }

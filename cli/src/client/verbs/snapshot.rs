@@ -3,6 +3,7 @@
 use crate::client::Session;
 use crate::client::connect::{InterceptedChannel, ServerPool};
 use crate::client::failure::Failure;
+use crate::client::installation::restore::DEFAULT_REVISION_BUMP;
 use crate::client::output::print;
 use crate::options::GlobalOptions;
 use crate::options::host_name;
@@ -20,9 +21,6 @@ use std::fs::File;
 use std::io::{self, IsTerminal as _, Write};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
-
-/// Default for `--bump-revision`.
-pub const DEFAULT_REVISION_BUMP: u64 = 1_000_000_000;
 
 /// Subcommands of `snapshot`.
 #[derive(Debug, Subcommand)]

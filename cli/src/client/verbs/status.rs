@@ -2,6 +2,7 @@
 
 use crate::client::diagnosis::check::timing::format_micros;
 use crate::client::failure::Failure;
+use crate::client::local::status::node_to_json;
 use crate::client::local::{self, LocalNode};
 use crate::client::output::{print, to_json_string, to_yaml_string};
 use crate::client::table::Aligner;
@@ -9,7 +10,7 @@ use crate::console::escape_line;
 use crate::options::GlobalOptions;
 use crate::options::duration::format_millis;
 use clap::Args;
-use fairlead_proto::v1::{MemberStatus, NodeProgress, StatusResponse};
+use fairlead_proto::v1::{MemberStatus, StatusResponse};
 use serde_json::{Value, json};
 
 /// Number of hex digits of the state digest that the table shows.
@@ -103,21 +104,6 @@ fn member_to_json(member: &MemberStatus) -> Value {
     })
 }
 
-pub fn node_to_json(node: &NodeProgress) -> Value {
-    json!({
-        "name": node.name,
-        "live": node.live,
-        "acknowledged": node.acknowledged,
-        "lag": node.lag,
-        "mode": node.mode,
-        "error": node.error,
-        "server": node.server,
-        "silentMs": node.silent_ms,
-        "version": node.version,
-        "commit": node.commit,
-    })
-}
-
 /// Appends the commit, if it is known, as Semantic Versioning's build metadata.
 fn format_build(version: &str, commit: &str) -> String {
     if commit.is_empty() { version.to_owned() } else { format!("{version}+{commit}") }
@@ -193,6 +179,7 @@ fn render_table(status: &StatusResponse) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fairlead_proto::v1::NodeProgress;
 
     fn status() -> StatusResponse {
         let member = MemberStatus {

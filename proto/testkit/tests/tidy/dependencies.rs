@@ -25,6 +25,16 @@ fn top_level_modules_have_no_import_cycles() {
 }
 
 #[test]
+fn client_commands_have_no_import_cycles() {
+    let within_client = |source: Source| Source { text: source.text.replace("crate::client::", "crate::"), ..source };
+    let sources: Vec<Source> = crate_sources("cli").into_iter().map(within_client).collect();
+    let graph = import_graph("cli/src/client/", &sources);
+    let commands = ["diagnosis", "installation", "local", "setup", "ui", "verbs"];
+    assert!(graph["setup"].contains("verbs"), "the imports were not understood");
+    assert_none(modules_in_cycles(&graph).into_iter().filter(|module| commands.contains(&module.as_str())).collect());
+}
+
+#[test]
 fn agent_folders_use_only_what_their_headers_allow() {
     let sources = crate_sources("agent");
     let header_of = |folder: &str| sources.iter().find(|source| source.path == format!("agent/src/{folder}/mod.rs"));

@@ -65,7 +65,7 @@ const PURE: &[&str] = &[
     "cli/src/client/jsonpath",
     "cli/src/client/connectivity_matrix.rs",
     "cli/src/client/revisions.rs",
-    "cli/src/client/setup/plan.rs",
+    "cli/src/client/installation/plan.rs",
     "cli/src/client/ui/access.rs",
     "cli/src/client/ui/model",
     "cli/src/client/ui/route.rs",

@@ -5,12 +5,12 @@
 
 use super::local_service::ServiceWriter;
 use super::{ExposeArgs, parse_pairs, remove, workload_file};
+use crate::client::installation::hosts_client::{OwnIdentity, known_servers};
+use crate::client::installation::installed::Installed;
+use crate::client::installation::layout::EXPOSED_HEADER;
+use crate::client::installation::{Steps, firewall_advice, request_error, require_root};
 use crate::client::kinds::SERVICES;
 use crate::client::output::{DisplayObject, Format};
-use crate::client::setup::hosts_client::{OwnIdentity, known_servers};
-use crate::client::setup::installed::Installed;
-use crate::client::setup::layout::EXPOSED_HEADER;
-use crate::client::setup::{Steps, firewall_advice, request_error, require_root};
 use crate::client::verbs::{DryRun, print_result};
 use crate::options::{GlobalOptions, read_small_file};
 use crate::system::{files, systemd};

@@ -104,7 +104,7 @@ impl ExposeArgs {
 /// Fails if no object is named. Otherwise returns the failures of all objects that could not be exposed.
 pub async fn run(global: &GlobalOptions, args: &ExposeArgs) -> Result<(), Failure> {
     if let Some(source) = local::Source::parse(&args.target) {
-        return local::run(global, args, &source).await.map_err(crate::client::setup::command_failure);
+        return local::run(global, args, &source).await.map_err(crate::client::installation::command_failure);
     }
     if args.remove {
         return Err(Failure::local("--remove is only for a port or unit of this host; use `fairlead delete service`"));

@@ -2,7 +2,7 @@
 
 use super::local::{POLL_INTERVAL, READY_TIMEOUT, read_local_port, spec_of};
 use super::local_service::ServiceWriter;
-use crate::client::setup::Steps;
+use crate::client::installation::Steps;
 use crate::client::verbs::DryRun;
 use crate::system::files;
 use anyhow::Context as _;

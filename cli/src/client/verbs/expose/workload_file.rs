@@ -3,9 +3,9 @@
 //! Invariant: a repeated command changes only what it names, so the user's edits and earlier options stay.
 
 use super::local::Exposure;
+use crate::client::installation::layout::EXPOSED_HEADER;
+use crate::client::installation::request_error;
 use crate::client::output::to_yaml_string;
-use crate::client::setup::layout::EXPOSED_HEADER;
-use crate::client::setup::request_error;
 use anyhow::Context as _;
 use fairlead_agent::workload::exposure;
 use fairlead_agent::workload::spec::{Placement, build_pod, parse_file};

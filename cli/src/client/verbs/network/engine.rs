@@ -1,8 +1,8 @@
 //! `network create`: makes the container engine's network on this host, from what the agent has saved.
 
 use super::firewalld;
-use crate::client::setup::installed::Installed;
-use crate::client::setup::{Steps, require_root};
+use crate::client::installation::installed::Installed;
+use crate::client::installation::{Steps, require_root};
 use crate::system::command;
 use anyhow::Context as _;
 use clap::{Args, ValueEnum};

@@ -1,7 +1,7 @@
 //! Lets the pod network through firewalld, which has a table of its own that the agent's rules cannot override.
 
 use super::engine::{Engine, QUERY_TIMEOUT, run};
-use crate::client::setup::Steps;
+use crate::client::installation::Steps;
 use crate::system::command;
 use fairlead_agent::EngineSettings;
 use fairlead_proto::model::pod_network::{VXLAN_PORT, WIREGUARD_PORT};

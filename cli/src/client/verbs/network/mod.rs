@@ -83,8 +83,8 @@ pub struct EnableArgs {
 pub async fn run(global: &GlobalOptions, verb: NetworkVerb) -> Result<(), Failure> {
     let servers = || global.session().map(|session| session.servers);
     match verb {
-        NetworkVerb::Delete(args) => removal::run(&args).map_err(crate::client::setup::command_failure),
-        NetworkVerb::Create(args) => engine::create(&args).await.map_err(crate::client::setup::command_failure),
+        NetworkVerb::Delete(args) => removal::run(&args).map_err(crate::client::installation::command_failure),
+        NetworkVerb::Create(args) => engine::create(&args).await.map_err(crate::client::installation::command_failure),
         NetworkVerb::Enable(args) => {
             let before = status(&servers()?).await?.settings;
             let after = enable(&servers()?, &args).await?.settings;

@@ -2,8 +2,8 @@
 
 use super::engine::{self, Engine, ExistingNetwork};
 use super::firewalld;
-use crate::client::setup::installed::Installed;
-use crate::client::setup::{Steps, require_root};
+use crate::client::installation::installed::Installed;
+use crate::client::installation::{Steps, require_root};
 use crate::system::files;
 use clap::Args;
 use fairlead_agent::EngineSettings;

@@ -1,7 +1,7 @@
 //! The subcommands of `policy` that act on this host alone.
 
-use crate::client::setup::installed::Installed;
-use crate::client::setup::require_root;
+use crate::client::installation::installed::Installed;
+use crate::client::installation::require_root;
 use crate::options::duration;
 use anyhow::{Context as _, Result, ensure};
 use clap::Args;

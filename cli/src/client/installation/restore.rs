@@ -1,8 +1,8 @@
 //! The backup that `init` starts a cluster from.
 
+use super::installed::has_joined;
 use super::layout::SERVER;
 use super::plan::Plan;
-use crate::client::verbs::snapshot::DEFAULT_REVISION_BUMP;
 use anyhow::Context as _;
 use fairlead_server::storage::backup::{self, SavedCluster};
 use fairlead_server::storage::encryption::Identities;
@@ -11,6 +11,8 @@ use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+/// How far a restore raises the revision, unless `--bump-revision` is given.
+pub const DEFAULT_REVISION_BUMP: u64 = 1_000_000_000;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A backup file, and the files with the keys that open it.
@@ -65,7 +67,7 @@ pub async fn require_cluster_down(saved: &SavedCluster) -> anyhow::Result<()> {
 
 /// Returns the cluster that `snapshot restore` has put into the server's data directory, if no server has run there.
 pub fn find_restored() -> anyhow::Result<Option<SavedCluster>> {
-    if super::install::has_joined(&SERVER) {
+    if has_joined(&SERVER) {
         return Ok(None);
     }
     let cluster = SavedCluster::from_data_dir(Path::new(SERVER.data_dir));

@@ -91,6 +91,11 @@ fn parse_environment(text: &str) -> BTreeMap<String, String> {
     variables.map(|(name, value)| (flag(name), value.trim().trim_matches(['"', '\'']).to_owned())).collect()
 }
 
+/// Returns whether the daemon has its certificate.
+pub fn has_joined(daemon: &Daemon) -> bool {
+    Path::new(daemon.data_dir).join(daemon.certificate).exists()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

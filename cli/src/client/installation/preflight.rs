@@ -46,7 +46,7 @@ const OWN_SETTINGS: [&str; 16] = [
 ];
 
 /// Checks that the host can be changed, and takes the lock unless nothing will be.
-pub(super) fn lock_host(dry_run: bool) -> anyhow::Result<Option<Lock>> {
+pub fn lock_host(dry_run: bool) -> anyhow::Result<Option<Lock>> {
     require_root()?;
     anyhow::ensure!(
         systemd::is_running(),
@@ -61,7 +61,7 @@ pub(super) fn lock_host(dry_run: bool) -> anyhow::Result<Option<Lock>> {
 }
 
 /// Returns the record and plan of an earlier `init` or `join`. Without one, fails if the host was set up in another way.
-pub(super) fn earlier_set_up(args: &HostArgs, may_be_restored: bool) -> anyhow::Result<Option<(Record, Plan)>> {
+pub fn earlier_set_up(args: &HostArgs, may_be_restored: bool) -> anyhow::Result<Option<(Record, Plan)>> {
     for daemon in DAEMONS {
         anyhow::ensure!(
             !read_small_file(Path::new(daemon.config)).is_ok_and(|text| text.starts_with(ANSIBLE_HEADER)),
@@ -83,7 +83,7 @@ pub(super) fn earlier_set_up(args: &HostArgs, may_be_restored: bool) -> anyhow::
 }
 
 /// Fails if a repeated command asks for something other than the first one.
-pub(super) fn require_unchanged(flag: &str, given: Option<&str>, earlier: &str) -> anyhow::Result<()> {
+pub fn require_unchanged(flag: &str, given: Option<&str>, earlier: &str) -> anyhow::Result<()> {
     anyhow::ensure!(
         given.is_none_or(|given| given == earlier),
         "this host was set up with {flag} {earlier}, so nothing was changed; to start over, run `fairlead leave` first"
@@ -117,7 +117,7 @@ fn refuse_existing(may_be_restored: bool) -> anyhow::Result<()> {
 }
 
 /// Returns the name of this host in the cluster.
-pub(super) fn host_name(args: &HostArgs) -> anyhow::Result<String> {
+pub fn host_name(args: &HostArgs) -> anyhow::Result<String> {
     let name = args.name.clone().map_or_else(crate::options::host_name, Ok)?;
     anyhow::ensure!(
         is_dns1123_subdomain(&name),
@@ -129,7 +129,7 @@ pub(super) fn host_name(args: &HostArgs) -> anyhow::Result<String> {
 }
 
 /// Returns the port on which a server at `address` can answer DNS queries.
-pub(super) fn choose_dns_port(address: IpAddr) -> u16 {
+pub fn choose_dns_port(address: IpAddr) -> u16 {
     if can_bind_dns(address, DNS_PORT) { DNS_PORT } else { FALLBACK_DNS_PORT }
 }
 
@@ -139,7 +139,7 @@ fn can_bind_dns(address: IpAddr, port: u16) -> bool {
 
 /// What a host is checked for.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(super) enum Purpose {
+pub enum Purpose {
     NewCluster,
     /// The Service range is given already.
     ExistingCluster,
@@ -148,7 +148,7 @@ pub(super) enum Purpose {
 }
 
 /// Prints the plan and what is wrong with the host. Returns the firewall rules to add.
-pub(super) fn check_host(
+pub fn check_host(
     args: &HostArgs,
     plan: &Plan,
     address: &HostAddress,
