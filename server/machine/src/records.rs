@@ -5,7 +5,7 @@
 use crate::State;
 use crate::history::HistoryError;
 use crate::state::FORMAT_VERSION;
-use crate::state::{SessionHeader, cluster_addresses, node_ports};
+use crate::state::{PodLoader, SessionHeader, cluster_addresses, node_ports};
 use fairlead_proto::internal::v1::{Outcome, Session, SessionWrite, StateRecord, state_record};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::mutant::{self, Mutant};
@@ -76,18 +76,24 @@ impl State {
         leases.chain(sessions).chain(access).map(|kind| StateRecord { kind: Some(kind) })
     }
 
-    pub(super) fn load_object(&mut self, object: ObjectRef) -> Result<(), DecodeError> {
+    pub(super) fn load_object(&mut self, object: ObjectRef, pods: &mut PodLoader) -> Result<(), DecodeError> {
         let key = object.key();
         if object.kind.is_none() {
             return Err(DecodeError::UnknownRecord);
         }
-        if self.has(&key) {
-            return Err(DecodeError::Twice(key));
-        }
         if object.metadata().revision > self.revision() {
             return Err(DecodeError::Future(key));
         }
+        if object.as_pod().is_some() {
+            let is_new = pods.add(self, &key, object);
+            return if is_new { Ok(()) } else { Err(DecodeError::Twice(key)) };
+        }
+        if self.has(&key) {
+            return Err(DecodeError::Twice(key));
+        }
         if let Some(service) = object.as_service() {
+            // Storing a Service counts the pods that it selects.
+            pods.index(self);
             let addresses_free =
                 cluster_addresses(service).into_iter().all(|address| self.addresses().check(address).is_ok());
             let ports_free = node_ports(service).into_iter().all(|port| self.node_ports().is_free(port.into()));

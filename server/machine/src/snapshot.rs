@@ -7,6 +7,7 @@ use crate::change::append_field;
 use crate::history::{ChangedObjects, History, HistoryLoader};
 use crate::records::{DecodeError, SessionMerger};
 use crate::state::FORMAT_VERSION;
+use crate::state::PodLoader;
 use crate::state::State;
 use fairlead_proto::internal::v1::{Entry, StateMeta, StateRecord, state_record};
 use fairlead_proto::model::Key;
@@ -112,6 +113,7 @@ pub(super) struct SnapshotLoader {
     state: State,
     history: HistoryLoader,
     sessions: SessionMerger,
+    pods: PodLoader,
 }
 
 impl SnapshotLoader {
@@ -124,7 +126,8 @@ impl SnapshotLoader {
         state.load_meta(meta).map_err(|problems| {
             DecodeError::Settings(problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; "))
         })?;
-        Ok(Self { state, history: HistoryLoader::new(meta.compacted), sessions: SessionMerger::default() })
+        let history = HistoryLoader::new(meta.compacted);
+        Ok(Self { state, history, sessions: SessionMerger::default(), pods: PodLoader::default() })
     }
 
     /// Adds a record. Session records of the same client are merged, because storage holds a session's header and each
@@ -132,7 +135,7 @@ impl SnapshotLoader {
     pub(super) fn add(&mut self, record: state_record::Kind) -> Result<(), DecodeError> {
         match record {
             state_record::Kind::Meta(_) => return Err(DecodeError::TwoMetas),
-            state_record::Kind::Object(object) => self.state.load_object(object.into())?,
+            state_record::Kind::Object(object) => self.state.load_object(object.into(), &mut self.pods)?,
             state_record::Kind::Lease(lease) => self.state.put_lease(lease),
             state_record::Kind::Session(session) => self.sessions.merge(session),
             state_record::Kind::Access(record) => {
@@ -146,6 +149,7 @@ impl SnapshotLoader {
 
     /// Checks that the history matches the state, and returns the snapshot.
     pub(super) fn finish(mut self) -> Result<Snapshot, DecodeError> {
+        self.pods.index(&mut self.state);
         self.sessions.load(&mut self.state);
         let (newest, revision) = (self.history.newest(), self.state.revision());
         if newest != revision {

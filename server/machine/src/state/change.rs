@@ -62,6 +62,17 @@ impl State {
                 self.index(key, after);
             }
         }
+        let is_partial = both_large(old.map(Arc::as_ref), new.as_deref()).is_some();
+        let to_cache = new.clone().filter(|_| !is_partial && !is_stored_decoded(key.kind));
+        let encoded = self.store(key, old, new);
+        if let Some((new, packed)) = to_cache.zip(encoded.new.as_ref()) {
+            self.decode_cache.insert(packed, &new);
+        }
+        encoded
+    }
+
+    /// The part of [`Self::replace`] that concerns neither the [`IndexEntries`] nor the cache of the new version.
+    pub(super) fn store(&mut self, key: &Key, old: Option<&ObjectRef>, new: Option<ObjectRef>) -> Encoded {
         self.update_selections(key, old.map(Arc::as_ref), new.as_deref());
         self.balancers.replace(&entries_of(key, old.map(Arc::as_ref)), &entries_of(key, new.as_deref()));
         self.usage.replace(key, old.map(Arc::as_ref), new.as_deref());
@@ -73,7 +84,7 @@ impl State {
             (Some([old, new]), Some(stored)) => Some(stored.with_change(old, new).into()),
             _ => new.as_deref().map(Packed::new),
         };
-        let (is_partial, encoded) = (partial.is_some(), Encoded { old: stored, new: packed });
+        let encoded = Encoded { old: stored, new: packed };
         self.update_endpoint_hosts(key, [old.map(Arc::as_ref), new.as_deref()].map(|object| object.and_then(as_large)));
         if let Some((old, packed)) = old.zip(encoded.old.as_ref()) {
             self.bytes -= packed.size_bytes() as u64;
@@ -86,12 +97,7 @@ impl State {
         }
         match (new, &encoded.new) {
             (Some(new), _) if is_stored_decoded(key.kind) => self.decoded_objects.insert_mut(key.clone(), new),
-            (Some(new), Some(packed)) => {
-                if !is_partial {
-                    self.decode_cache.insert(packed, &new);
-                }
-                self.packed_objects.insert_mut(key.clone(), packed.clone());
-            }
+            (Some(_), Some(packed)) => self.packed_objects.insert_mut(key.clone(), packed.clone()),
             _ => {
                 self.decoded_objects.remove_mut(key);
                 self.packed_objects.remove_mut(key);
@@ -316,10 +322,10 @@ impl State {
 
 /// The index entries and pool allocations of one object.
 #[derive(Default, PartialEq, Eq)]
-struct IndexEntries {
-    node: Option<String>,
-    claims: Vec<AddressClaim>,
-    labels: Vec<u64>,
+pub(super) struct IndexEntries {
+    pub node: Option<String>,
+    pub claims: Vec<AddressClaim>,
+    pub labels: Vec<u64>,
     selector: Vec<SelectorStep>,
     slice: Option<SliceIndexKey>,
     cluster_addresses: Vec<IpAddr>,
@@ -328,7 +334,7 @@ struct IndexEntries {
 }
 
 impl IndexEntries {
-    fn for_object(key: &Key, object: &Object, rules: derive::Rules) -> Self {
+    pub(super) fn for_object(key: &Key, object: &Object, rules: derive::Rules) -> Self {
         let mut entries = Self::default();
         if let Some(pod) = object.as_pod() {
             entries.node = derive::node_of(pod).map(str::to_owned);

@@ -2,12 +2,14 @@
 //! persistent maps, so cloning is O(1) and a change is O(log n).
 //!
 //! Invariant: the pools, indexes and digest are functions of the records. This file contains only queries. All
-//! mutations are in `state/change.rs`, which maintains the invariant. Neither contains command logic.
+//! mutations are in `state/change.rs`, which maintains the invariant; `pod_loader` defers a part of that at a start.
+//! None of them contains command logic.
 
 mod change;
 mod failover;
 pub(crate) mod forks;
 mod hosts;
+mod pod_loader;
 mod pods;
 mod selections;
 mod sessions;
@@ -16,6 +18,7 @@ mod usage;
 use crate::packed::{DecodeCache, Packed, StoredObject, is_stored_decoded};
 use bytes::Bytes;
 pub(super) use change::{DIGEST_ENDPOINT, cluster_addresses, endpoint_member, node_ports};
+pub(super) use pod_loader::PodLoader;
 pub(super) use selections::Selection;
 pub(super) use usage::ObjectUsage;
 

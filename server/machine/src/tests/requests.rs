@@ -212,6 +212,23 @@ fn sets_members_and_raises_machine_version() {
 }
 
 #[test]
+fn loads_pods_in_any_order_but_not_twice() {
+    let mut world = World::new();
+    world.create(service("web"));
+    world.create(pod("a", "web", "10.1.0.2"));
+    world.create(pod("b", "web", "10.1.0.1"));
+    let is_pod = |record: &StateRecord| match &record.kind {
+        Some(state_record::Kind::Object(object)) => object.as_pod().is_some(),
+        _ => false,
+    };
+    let (pods, others): (Vec<_>, Vec<_>) = world.snapshot.records().partition(is_pod);
+    let around_the_service = [&pods[1..], &others, &pods[..1]].concat();
+    assert_eq!(Snapshot::from_records(around_the_service).unwrap().state.indexes(), world.state().indexes());
+    let with_duplicate = [&pods[..], &others, &pods[..1]].concat();
+    assert!(matches!(Snapshot::from_records(with_duplicate), Err(DecodeError::Twice(_))));
+}
+
+#[test]
 fn rejects_inconsistent_records() {
     let mut world = World::new();
     world.create(service("web"));
