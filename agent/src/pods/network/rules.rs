@@ -105,18 +105,17 @@ pub(super) fn table(plan: &Plan, host: &Host) -> Table {
         TableChain::regular("refuse", refuse()),
         TableChain::regular("by-gateway", by_gateway(plan, host)),
         TableChain::regular("second-networks", second_networks(plan, host)),
-        TableChain::base("prerouting", stages::POD_GUARD, "prerouting", prerouting(plan)),
-        TableChain::base("input", stages::POD_GUARD, "input", input(plan)),
+        TableChain::base("prerouting", stages::POD_GUARD, "prerouting", prerouting(plan, host)),
+        TableChain::base("input", stages::POD_GUARD, "input", input(plan, host)),
         TableChain::base("forward", stages::POD_GUARD, "forward", forward(plan, host)),
         TableChain::base("output", stages::POD_GATEWAY, "output", check_gateway(plan)),
         TableChain::base("source-nat", stages::POD_SOURCE_NAT, "postrouting", source_nat(plan, host)),
     ];
-    let uses_vxlan = plan.routes.values().any(|via| matches!(via, Via::Vxlan(_)));
-    if uses_vxlan && host.allows_untracked_tunnel {
+    if is_tunnel_untracked(plan, host) {
         // VXLAN gives each inner connection a source port of its own, so each would take two more entries.
         let port = plan.tunnel.port();
         for (hook, side) in [("prerouting", "saddr"), ("output", "daddr")] {
-            let untrack = FAMILIES.map(|ip| format!("udp dport {port} {ip} {side} @{ip}-nodes notrack"));
+            let untrack = FAMILIES.map(|ip| format!("udp dport {port} {ip} {side} @{ip}-nodes notrack accept"));
             chains.push(TableChain::base(&format!("raw-{hook}"), stages::UNTRACK_TUNNEL, hook, untrack.into()));
         }
     }
@@ -124,6 +123,19 @@ pub(super) fn table(plan: &Plan, host: &Host) -> Table {
         chains.push(TableChain::base("no-clear-text", stages::POD_GUARD, "postrouting", no_clear_text(plan)));
     }
     Table { sets: sets(plan, host), chains }
+}
+
+fn is_tunnel_untracked(plan: &Plan, host: &Host) -> bool {
+    host.allows_untracked_tunnel && plan.routes.values().any(|via| matches!(via, Via::Vxlan(_)))
+}
+
+/// An untracked packet is never established, so each one from the tunnel would otherwise pass all rules of a chain.
+fn accept_untracked_tunnel(plan: &Plan, host: &Host) -> Option<String> {
+    let Tunnel::Vxlan { local, .. } = plan.tunnel else { return None };
+    let ip = family_name(Family::from_ip(local));
+    let port = plan.tunnel.port();
+    is_tunnel_untracked(plan, host)
+        .then(|| format!("ct state untracked udp dport {port} {ip} saddr @{ip}-nodes accept"))
 }
 
 fn sample_plan() -> Plan {
@@ -188,8 +200,8 @@ fn second_networks(plan: &Plan, host: &Host) -> Vec<String> {
 fn check_gateway(plan: &Plan) -> Vec<String> {
     let rule = |range: &IpNet| {
         let ip = keyword(range);
-        // A packet that `br_netfilter` passes from port to port has no real route.
-        format!("{ip} daddr {range} {ip} daddr != @{ip}-bridged rt {ip} nexthop != {range} jump by-gateway")
+        // A packet that `br_netfilter` passes from port to port has no real route. That look-up is the slowest test.
+        format!("{ip} daddr {range} rt {ip} nexthop != {range} {ip} daddr != @{ip}-bridged jump by-gateway")
     };
     plan.cluster_cidrs.iter().map(rule).collect()
 }
@@ -254,12 +266,13 @@ fn drop_unrouted(range: &IpNet) -> String {
 }
 
 /// Keeps machines that are not nodes away from the pods, even if they have a route.
-fn prerouting(plan: &Plan) -> Vec<String> {
+fn prerouting(plan: &Plan, host: &Host) -> Vec<String> {
     let is_encrypted = plan.tunnel == Tunnel::WireGuard;
     let mut rules = Vec::new();
     if !is_encrypted {
         rules.push(KNOWN_CONNECTION.to_owned());
     }
+    rules.extend(accept_untracked_tunnel(plan, host));
     rules.push("iif \"lo\" accept".to_owned());
     rules.push("iif @other-bridges accept".to_owned());
     // A pod's address is forged if the packet does not come from where this host routes that address to.
@@ -285,10 +298,11 @@ fn prerouting(plan: &Plan) -> Vec<String> {
 }
 
 /// Opens the tunnel's port to the nodes and closes it to all others, and admits the nodes' probes.
-fn input(plan: &Plan) -> Vec<String> {
+fn input(plan: &Plan, host: &Host) -> Vec<String> {
     let port = plan.tunnel.port();
     // The first reply of a WireGuard peer is not assured yet, so its flow still gets the mark.
     let mut rules = vec!["ct state established ct status assured accept".to_owned()];
+    rules.extend(accept_untracked_tunnel(plan, host));
     // A node behind NAT sends from an unknown address. That is safe, as WireGuard answers nobody without a known key.
     let is_open_to_all = plan.tunnel == Tunnel::WireGuard && plan.has_nat;
     if !is_open_to_all {

@@ -70,6 +70,10 @@ impl Layout {
     fn add_base_chains(&self, table: &mut Table) {
         let first_rules = |hook| {
             let mut rules = vec![ESTABLISHED.to_owned()];
+            if hook == "output" {
+                // Such as every packet of the pod network's tunnel.
+                rules.push("ct state untracked accept".to_owned());
+            }
             // An arriving probe has yet to show that it can be routed.
             if self.answers_probes && hook != "prerouting" {
                 rules.extend(probe_answers::select(hook));
