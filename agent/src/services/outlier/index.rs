@@ -59,8 +59,8 @@ pub(super) struct EndpointIndex {
     services: BTreeMap<Arc<NamespacedName>, Entry>,
     /// The reverse of each Service's [`Entry::watched`].
     watched: BTreeSet<Watch>,
-    /// The reverse of each Service's [`Entry::all`].
-    all: BTreeSet<Watch>,
+    /// The reverse of each Service's [`Entry::only_observed`].
+    only_observed: BTreeSet<Watch>,
 }
 
 /// An endpoint, and one Service that has it. The derived order keeps those of an endpoint together.
@@ -87,6 +87,13 @@ pub(super) struct Entry {
     pub(super) allows_probes: bool,
     /// This node's endpoints, if they alone get its external traffic.
     pub(super) external_local: Vec<CandidateAddresses>,
+}
+
+impl Entry {
+    /// Returns the endpoints that are not watched for this Service.
+    fn only_observed(&self) -> CandidateAddresses {
+        if self.watched.is_empty() { self.all.clone() } else { CandidateAddresses::default() }
+    }
 }
 
 /// What an update changed in the index.
@@ -117,12 +124,12 @@ impl EndpointIndex {
                 changes.departed.push(*change.key);
             }
         }
-        for change in new.all.diff(&old.all) {
+        for change in new.only_observed().diff(&old.only_observed()) {
             let watch = Watch { endpoint: *change.key, service: service.clone() };
             if change.new.is_some() {
-                self.all.insert(watch);
+                self.only_observed.insert(watch);
             } else {
-                self.all.remove(&watch);
+                self.only_observed.remove(&watch);
             }
         }
         for change in new.watched.diff(&old.watched) {
@@ -169,12 +176,16 @@ impl EndpointIndex {
 
     /// Returns the first of the groups that have `endpoint`, whether or not it is watched in them.
     pub(super) fn ports_of(&self, endpoint: SocketAddr) -> impl Iterator<Item = Group> {
-        watches_of(&self.all, endpoint).flat_map(move |watch| self.groups_in_service(watch)).take(MAX_PORTS)
+        self.uses_of(endpoint).flat_map(move |watch| self.groups_in_service(watch)).take(MAX_PORTS)
     }
 
     /// Returns the Services that have `endpoint`, whether or not it is watched for them.
     pub(super) fn users_of(&self, endpoint: SocketAddr) -> impl Iterator<Item = &NamespacedName> {
-        watches_of(&self.all, endpoint).map(|watch| watch.service.as_ref())
+        self.uses_of(endpoint).map(|watch| watch.service.as_ref())
+    }
+
+    fn uses_of(&self, endpoint: SocketAddr) -> impl Iterator<Item = &Watch> {
+        watches_of(&self.watched, endpoint).chain(watches_of(&self.only_observed, endpoint))
     }
 
     /// Returns whether one of the endpoint's Services allows SYNs to it while it is idle.
@@ -228,11 +239,12 @@ impl EndpointIndex {
     /// Returns the families that have an endpoint.
     pub(super) fn families(&self) -> Vec<Family> {
         let mut families = Vec::new();
+        let sets = [&self.watched, &self.only_observed];
         // IPv4 addresses sort first.
-        if self.all.first().is_some_and(|first| first.endpoint.is_ipv4()) {
+        if sets.into_iter().filter_map(BTreeSet::first).any(|first| first.endpoint.is_ipv4()) {
             families.push(Family::V4);
         }
-        if self.all.last().is_some_and(|last| last.endpoint.is_ipv6()) {
+        if sets.into_iter().filter_map(BTreeSet::last).any(|last| last.endpoint.is_ipv6()) {
             families.push(Family::V6);
         }
         families
@@ -290,7 +302,7 @@ mod tests {
         index.update(&a, entry(&[], false));
         assert_eq!(index.families(), [Family::V6]);
         index.update(&b, entry(&[], false));
-        assert!(index.services.is_empty() && index.watched.is_empty() && index.all.is_empty());
+        assert!(index.services.is_empty() && index.watched.is_empty() && index.only_observed.is_empty());
     }
 
     #[test]
