@@ -324,7 +324,8 @@ fn check_reverse_path_filter(host: &HostFacts) -> Option<Finding> {
 }
 
 fn check_bridges(host: &HostFacts) -> Option<Finding> {
-    let first = host.bridges.first()?;
+    // The pod network does not need `br_netfilter`.
+    let first = host.bridges.iter().find(|name| *name != fairlead_proto::model::pod_network::BRIDGE)?;
     let hint = "if pods share a bridge other than the pod network's, run `modprobe br_netfilter; \
                 sysctl -w net.bridge.bridge-nf-call-iptables=1`";
     match host.sysctls.get("net.bridge.bridge-nf-call-iptables").map(String::as_str) {
@@ -509,11 +510,11 @@ mod tests {
             ),
             (
                 |host| {
-                    host.bridges = vec!["cni0".into()];
+                    host.bridges = vec!["fairlead0".into(), "virbr0".into()];
                     host.sysctls.remove("net.bridge.bridge-nf-call-iptables");
                 },
                 Level::Warn,
-                "cni0",
+                "virbr0",
                 "br_netfilter",
             ),
             (|host| set(host, "net.ipv4.conf.all.route_localnet", "1"), Level::Warn, "route_localnet", "CVE-2020-8558"),
