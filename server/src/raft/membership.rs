@@ -15,7 +15,7 @@ use fairlead_proto::v1::{
     JoinRequest, JoinResponse, KnownMember, MemberChanged, MemberStatus, PromoteRequest, RemoveRequest, TransferRequest,
 };
 use openraft::ChangeMembers;
-use openraft::errors::{ClientWriteError, RaftError};
+use openraft::errors::{ChangeMembershipError, ClientWriteError, RaftError};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 use tokio::time::timeout;
@@ -39,6 +39,8 @@ const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 const REMOVAL_POLL_ATTEMPTS: u32 = 20;
 /// Delay between those polls.
 const REMOVAL_POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// Delay between the attempts of a change while a new leader has not committed anything.
+const FIRST_COMMIT_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Maximum number of successive leaders to which a change is sent.
 const MAX_LEADER_ATTEMPTS: u32 = 4;
 /// Maximum number of members, including learners.
@@ -356,8 +358,13 @@ impl Consensus {
         change: ChangeMembers<u64, MemberAddress>,
         retain: bool,
     ) -> Result<(), ManageError> {
-        let result = self.inner.raft.change_membership(change, retain).await;
-        result.map(drop).map_err(|error| to_manage_error(&error))
+        // The callers limit the time.
+        loop {
+            match self.inner.raft.change_membership(change.clone(), retain).await {
+                Err(error) if is_too_early(&error) => tokio::time::sleep(FIRST_COMMIT_POLL_INTERVAL).await,
+                result => return result.map(drop).map_err(|error| to_manage_error(&error)),
+            }
+        }
     }
 
     /// Proposes a command and turns a state machine rejection into an error.
@@ -442,9 +449,17 @@ fn validate_join(state: &State, join: &JoinRequest) -> Result<Member, ManageErro
     })
 }
 
+/// Returns whether a change was refused only because a new leader must first commit an entry of its own term.
+fn is_too_early(error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> bool {
+    let RaftError::APIError(ClientWriteError::ChangeMembershipError(cause)) = error else { return false };
+    matches!(cause, ChangeMembershipError::UncommittedLeaderLog(_))
+}
+
 fn to_manage_error(error: &RaftError<TypeConfig, ClientWriteError<TypeConfig>>) -> ManageError {
     match error {
-        RaftError::APIError(ClientWriteError::ChangeMembershipError(cause)) => ManageError::Refused(cause.to_string()),
+        RaftError::APIError(ClientWriteError::ChangeMembershipError(cause)) if !is_too_early(error) => {
+            ManageError::Refused(cause.to_string())
+        }
         other => ManageError::Unavailable(other.to_string()),
     }
 }
