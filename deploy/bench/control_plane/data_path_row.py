@@ -122,11 +122,12 @@ def start(bench: Bench, mode: str, services: int, core: str) -> dict[tuple[str, 
     # Without rules, the node is a router.
     plain.outside.configure(f"route add {plain.backend.address} via {plain.node.address}")
     plain.backend.configure(f"route add {plain.outside.address} via {plain.node.address}")
-    start_kube_proxy(stack, sites[KUBE_PROXY], mode)
     for host in (sites[FAIRLEAD].node, sites[FAIRLEAD].backend):
         stack.cluster.start_agent(host, mode=mode)
         wait_until(partial(stack.cluster.cli, "wait", f"node/{host.name}", "--for=condition=Ready"))
     stack.cluster.cli("wait", "service/app-0", "--for=programmed", "--timeout=10m")
+    # This comes last, because its first sync of many Services can stall a small machine for a minute.
+    start_kube_proxy(stack, sites[KUBE_PROXY], mode)
     for host in (sites[KUBE_PROXY].node, sites[KUBE_PROXY].backend):
         # Its health check passes before the first sync, and this counter is written after it.
         wait_until(partial(check_synced, host), seconds=900)
