@@ -2,6 +2,7 @@
 
 use crate::Family;
 use crate::flows::{Bindings, Frontend};
+use crate::iptables::extra_match::ExtraMatch;
 use crate::iptables::observed::Observed;
 use crate::iptables::rule::{Rule, Target};
 use crate::iptables::{ChainNames, FamilyTable, Table};
@@ -22,7 +23,8 @@ pub fn from_observed(observed: &Observed, family: Family, names: &ChainNames) ->
     let mut range_chains = BTreeSet::new();
     while let Some(entry) = entries.pop() {
         let is_address_range = entry.protocol.is_none() && entry.destination.is_some_and(|net| !net.negated);
-        if (is_address_range || entry.port_range().is_some())
+        let is_port_range = matches!(ExtraMatch::of(entry), Some(ExtraMatch::DestinationPorts(_)));
+        if (is_address_range || is_port_range)
             && let Some(chain) = entry.jumps_to()
             && range_chains.insert(chain)
         {

@@ -1,6 +1,7 @@
 //! The ranges of addresses and of ports by which `dispatch` splits a shared chain.
 
 use crate::Family;
+use crate::iptables::extra_match::ExtraMatch;
 use crate::iptables::rule::{NetMatch, Rule};
 use crate::service::Protocol;
 use ipnet::IpNet;
@@ -79,7 +80,8 @@ impl DestinationRange {
             Field::Address(Family::V6) => Ipv6Addr::from_bits(self.first).into(),
             Field::Port(protocol) => {
                 let last = *self.values().end();
-                return Rule::for_port_range(protocol, self.first as u16..=last as u16);
+                let ports = ExtraMatch::DestinationPorts(self.first as u16..=last as u16);
+                return Rule { protocol: Some(protocol), ..ports.into_rule() };
             }
         };
         let net = IpNet::new_assert(address, self.field.bits() - self.free_bits);

@@ -2,8 +2,9 @@
 //! only.
 
 use crate::host::{ADMITTED_FLOW_MARK, OWN_FLOW_MARK};
+use crate::iptables::extra_match::ExtraMatch;
 use crate::iptables::observed::{Observed, ObservedRule};
-use crate::iptables::rule::{ConntrackStates, NetMatch, Recent, Rule, Target, parse_port_range, parse_probability};
+use crate::iptables::rule::{ConntrackStates, NetMatch, Recent, Rule, Target, parse_probability};
 use crate::iptables::{ChainNames, FamilyTable};
 use crate::service::Protocol;
 use ipnet::IpNet;
@@ -40,8 +41,7 @@ pub fn parse_rule(text: &str) -> Option<Rule> {
     let mut tokens = tokens.iter().map(String::as_str);
     let mut rule = Rule::default();
     let mut negated = false;
-    let mut port_range = None;
-    let mut masked_source = None;
+    let mut extra_options = Vec::new();
     while let Some(token) = tokens.next() {
         if token == "!" {
             negated = true;
@@ -62,10 +62,10 @@ pub fn parse_rule(text: &str) -> Option<Rule> {
             "-s" => match tokens.next().map(|text| (text, parse_net(text)))? {
                 (_, Some(net)) => rule.source = Some(NetMatch { negated, net }),
                 (_, None) if negated => return None,
-                (text, None) => masked_source = Some(text),
+                (text, None) => extra_options.push(format!("{token} {text}")),
             },
             "--dport" => match tokens.next()? {
-                range if range.contains(':') => port_range = Some(parse_port_range(range)?),
+                range if range.contains(':') => extra_options.push(format!("{token} {range}")),
                 port => rule.destination_port = Some(port.parse().ok()?),
             },
             _ => parse_match(&mut rule, token, negated, &mut tokens)?,
@@ -73,9 +73,8 @@ pub fn parse_rule(text: &str) -> Option<Rule> {
         negated = false;
     }
     let lacks_list_name = matches!(&rule.recent, Some(Recent::Set(name) | Recent::Check(name, _)) if name.is_empty());
-    let has_stated_range = port_range == rule.port_range();
-    let has_stated_source = masked_source == rule.masked_source().as_deref();
-    (!negated && !lacks_list_name && has_stated_range && has_stated_source).then_some(rule)
+    let expected_option = ExtraMatch::of(&rule).map(|extra| extra.to_string());
+    (!negated && !lacks_list_name && extra_options == expected_option.as_slice()).then_some(rule)
 }
 
 fn parse_match<'a>(

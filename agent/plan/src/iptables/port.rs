@@ -2,6 +2,7 @@
 //!
 //! The endpoints have already been selected in the [`PortPlan`].
 
+use crate::iptables::extra_match::ExtraMatch;
 use crate::iptables::rule::{MASQUERADE_MARK, NetMatch, Recent, Rule, Target, scaled_probability};
 use crate::iptables::{FamilyRules, SharedChain};
 use crate::service::{Backend, PortPlan, Protocol};
@@ -177,7 +178,8 @@ impl PortCompiler<'_> {
             && let Some(last) = endpoints.last()
         {
             for (bucket, endpoint) in (0..=u8::MAX).zip(buckets).filter(|(_, endpoint)| *endpoint != last.address) {
-                rules.push(Rule::for_last_source_byte(self.family, bucket).jump(&self.endpoint_chain(endpoint)));
+                let clients = ExtraMatch::LastSourceByte(self.family, bucket);
+                rules.push(clients.into_rule().jump(&self.endpoint_chain(endpoint)));
             }
             rules.push(rule(last.address));
             return rules;

@@ -4,13 +4,12 @@
 //!
 //! Invariant: a rendered rule is a single line. Free text enters it only through [`sanitize_comment`].
 
-use crate::Family;
 use crate::host::{ADMITTED_FLOW_MARK, OWN_FLOW_MARK};
+use crate::iptables::extra_match::ExtraMatch;
 use crate::service::Protocol;
 use ipnet::IpNet;
 use std::fmt;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::ops::RangeInclusive;
+use std::net::SocketAddr;
 
 #[cfg(not(without_compat))]
 #[doc(hidden)]
@@ -20,10 +19,6 @@ pub use crate::packet_path::marks::MASQUERADE_MARK;
 
 /// The maximum length of a rule comment in the kernel.
 const MAX_COMMENT_BYTES: usize = 255;
-/// Starts the comment of a rule for a range of ports. Other comments start with fixed words or a Service's name.
-const PORT_RANGE_LABEL: &str = "NodePorts in ";
-/// The same for a rule for the last byte of the source address.
-const SOURCE_BYTE_LABEL: &str = "new clients ending in ";
 
 /// A match on the source or destination address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -176,44 +171,6 @@ impl Rule {
         Self { comment: sanitize_comment(text), ..Self::default() }
     }
 
-    /// Creates a rule that matches a range of destination ports.
-    ///
-    /// The range is kept in the comment, because a new field would break the programs that construct rules.
-    pub(super) fn for_port_range(protocol: Protocol, ports: RangeInclusive<u16>) -> Self {
-        let comment = format!("{PORT_RANGE_LABEL}{}", render_port_range(&ports));
-        Self { protocol: Some(protocol), ..Self::commented(&comment) }
-    }
-
-    /// Returns the ports of a rule from [`Self::for_port_range`].
-    pub(super) fn port_range(&self) -> Option<RangeInclusive<u16>> {
-        self.protocol?;
-        parse_port_range(self.comment.as_deref()?.strip_prefix(PORT_RANGE_LABEL)?)
-    }
-
-    /// Creates a rule that matches the last byte of the source address. That is kept in the comment too.
-    pub(super) fn for_last_source_byte(family: Family, byte: u8) -> Self {
-        Self::commented(&format!("{SOURCE_BYTE_LABEL}{}", address_of_byte(family, byte)))
-    }
-
-    /// Returns the source match of a rule from [`Self::for_last_source_byte`], as `ADDRESS/MASK`.
-    pub(super) fn masked_source(&self) -> Option<String> {
-        let value = self.last_source_byte()?;
-        Some(format!("{value}/{}", address_of_byte(Family::from_ip(value), u8::MAX)))
-    }
-
-    /// Returns whether `source` passes that match, or the rule has none.
-    pub(super) fn admits_last_byte_of(&self, source: IpAddr) -> bool {
-        let byte = match source {
-            IpAddr::V4(address) => address.octets()[3],
-            IpAddr::V6(address) => address.octets()[15],
-        };
-        self.last_source_byte().is_none_or(|value| value == address_of_byte(Family::from_ip(source), byte))
-    }
-
-    fn last_source_byte(&self) -> Option<IpAddr> {
-        self.comment.as_deref()?.strip_prefix(SOURCE_BYTE_LABEL)?.parse().ok()
-    }
-
     /// Sets the rule's target.
     #[must_use]
     pub fn with_target(mut self, target: Target) -> Self {
@@ -241,7 +198,10 @@ impl fmt::Display for Rule {
     /// Formats the text that follows `-A CHAIN `.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut parts: Vec<String> = Vec::with_capacity(12);
-        parts.extend(self.masked_source().map(|source| format!("-s {source}")));
+        let extra = ExtraMatch::of(self);
+        if let Some(source @ ExtraMatch::LastSourceByte(..)) = &extra {
+            parts.push(source.to_string());
+        }
         for (flag, net) in [("-s", &self.source), ("-d", &self.destination)] {
             if let Some(NetMatch { negated, net }) = net {
                 parts.push(format!("{}{flag} {}", if *negated { "! " } else { "" }, net));
@@ -282,29 +242,13 @@ impl fmt::Display for Rule {
         if let Some(protocol) = self.protocol {
             parts.push(format!("-m {}", protocol.name()));
             parts.extend(self.destination_port.map(|port| format!("--dport {port}")));
-            parts.extend(self.port_range().map(|ports| format!("--dport {}", render_port_range(&ports))));
+        }
+        if let Some(ports @ ExtraMatch::DestinationPorts(_)) = &extra {
+            parts.push(ports.to_string());
         }
         parts.extend(render_target(self));
         f.write_str(&parts.join(" "))
     }
-}
-
-/// Returns the address that is zero except for its last byte.
-fn address_of_byte(family: Family, byte: u8) -> IpAddr {
-    match family {
-        Family::V4 => Ipv4Addr::from_bits(byte.into()).into(),
-        Family::V6 => Ipv6Addr::from_bits(byte.into()).into(),
-    }
-}
-
-fn render_port_range(ports: &RangeInclusive<u16>) -> String {
-    format!("{}:{}", ports.start(), ports.end())
-}
-
-/// Parses `FIRST:LAST`.
-pub(super) fn parse_port_range(text: &str) -> Option<RangeInclusive<u16>> {
-    let (first, last) = text.split_once(':')?;
-    Some(first.parse().ok()?..=last.parse().ok()?)
 }
 
 /// The match for connections to a Service.

@@ -6,6 +6,7 @@
 //!
 //! Long chains are indexed by address and port, so a trace costs O(candidate rules) rather than O(Services).
 
+use crate::iptables::extra_match::ExtraMatch;
 use crate::iptables::observed::{Observed, ObservedRule};
 use crate::iptables::rule::{NetMatch, Recent, Rule, Target};
 use crate::iptables::{FamilyTable, Table};
@@ -287,7 +288,7 @@ impl Tracer<'_> {
     fn matches(&self, family_table: FamilyTable, rule: &Rule, state: &PacketState) -> bool {
         let net = |net: &Option<NetMatch>, ip: IpAddr| net.is_none_or(|net| net.net.contains(&ip) != net.negated);
         let port = rule.destination_port.is_none_or(|port| port == state.destination.port());
-        let port_range = rule.port_range().is_none_or(|ports| ports.contains(&state.destination.port()));
+        let extra = ExtraMatch::of(rule).is_none_or(|extra| extra.admits(self.packet.source, state.destination));
         let mark = rule.mark.is_none_or(|(value, mask, negated)| (state.mark & mask == value) != negated);
         let remembered = match (&rule.recent, &rule.target) {
             (Some(Recent::Check(..)), Target::Jump(chain)) => {
@@ -300,8 +301,7 @@ impl Tracer<'_> {
             && net(&rule.destination, state.destination.ip())
             && rule.protocol.is_none_or(|protocol| protocol == self.packet.protocol)
             && port
-            && port_range
-            && rule.admits_last_byte_of(self.packet.source)
+            && extra
             && mark
             && remembered
             && rule
