@@ -28,7 +28,8 @@ pub struct HostFacts {
     /// Bridge networks of containers with published ports, and other links behind the host. Service traffic within one
     /// is masqueraded, because the reply would otherwise cross the link without being translated back.
     pub container_networks: Vec<IpNet>,
-    /// Published ports that lead to containers on those networks.
+    /// Published ports that lead to containers on those networks. Change them with [`Self::set_published`], because
+    /// assigning to this field resets the topology.
     pub published: PublishedPorts,
     /// Forwarding restrictions, for the families in which the host would not otherwise forward packets.
     pub transit_guards: Vec<TransitGuard>,
@@ -62,7 +63,13 @@ impl HostFacts {
         &self.published.topology
     }
 
-    /// Replaces the topology. It is stored with [`Self::published`], so assigning to that field resets it.
+    /// Replaces the published ports, and nothing else.
+    pub fn set_published(&mut self, mut ports: PublishedPorts) {
+        ports.topology = self.published.topology.clone();
+        self.published = ports;
+    }
+
+    /// Replaces the topology.
     pub fn set_topology(&mut self, topology: Topology) {
         self.published.topology = Arc::new(topology);
     }

@@ -194,11 +194,11 @@ impl HostController {
     /// Returns the rules that a change of the facts invalidates. Published ports change with every container, but matter
     /// only to the Services with an endpoint on this host. Any other fact can appear in any rule.
     fn invalidated_by(&self, before: &NodeFacts, after: &NodeFacts) -> Invalidated {
-        let with_old_published = HostFacts { published: before.host.published.clone(), ..after.host.clone() };
+        let mut with_old_published = after.host.clone();
+        with_old_published.set_published(before.host.published.clone());
         if after.node_ips != before.node_ips
             || after.local_cidrs != before.local_cidrs
             || with_old_published != before.host
-            || after.host.topology() != before.host.topology()
         {
             return Invalidated::Everything;
         }

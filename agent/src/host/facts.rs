@@ -61,7 +61,7 @@ pub fn publish<'a>(facts: &mut HostFacts, ports: impl Iterator<Item = &'a Publis
         networks.insert(bridge_network(network, port.container.ip())?);
         Some(*port)
     });
-    facts.published = attached.collect();
+    facts.set_published(attached.collect());
     facts.container_networks = networks.into_iter().collect();
 }
 

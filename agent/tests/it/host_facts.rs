@@ -143,3 +143,10 @@ fn transit_guard_forwards_only_service_traffic() {
         assert_outcome(&host, CLIENT, "10.0.0.11:22", "10.0.0.11:22");
     }
 }
+
+#[test]
+fn publishing_ports_keeps_the_topology() {
+    let mut host = host_with_topology();
+    host.set_published(HostFacts::default().published);
+    assert_eq!(host, host_with_topology());
+}
