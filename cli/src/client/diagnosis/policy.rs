@@ -19,7 +19,7 @@ pub fn evaluate_status(status: &PolicyStatus) -> Vec<Finding> {
         let policies = if node.live { "the NetworkPolicies" } else { "changes to the NetworkPolicies" };
         let text = format!("node {} does not apply {policies}: {}", node.name, node.problem);
         let hint = format!("on {}, read `journalctl -u fairlead-agent`", node.name);
-        let breaks_isolation = node.live && count > 0 && status.mode() == PolicyMode::Enforce;
+        let breaks_isolation = node.live && expects_isolation(status);
         findings.push(if breaks_isolation { Finding::wrong(text, hint) } else { Finding::warn(text, hint) });
     }
     match status.mode() {
@@ -53,6 +53,15 @@ pub fn evaluate_status(status: &PolicyStatus) -> Vec<Finding> {
     findings.into_iter().map(|finding| finding.with_topic(topic::NETWORK_POLICIES)).collect()
 }
 
+/// Returns whether a node may pass what the policies deny. That includes one whose agent is away, with its old rules.
+pub fn lacks_enforcement(status: &PolicyStatus) -> bool {
+    expects_isolation(status) && status.nodes.iter().any(|node| !node.problem.is_empty())
+}
+
+fn expects_isolation(status: &PolicyStatus) -> bool {
+    status.mode() == PolicyMode::Enforce && status.policies > 0
+}
+
 fn evaluate_stamps(status: &PolicyStatus) -> Option<Finding> {
     let nodes: Vec<String> = status.nodes.iter().filter(|node| node.unstamped).map(|node| node.name.clone()).collect();
     let text = format!(
@@ -61,8 +70,7 @@ fn evaluate_stamps(status: &PolicyStatus) -> Option<Finding> {
         join_some(&nodes)
     );
     let hint = "upgrade their agents and all servers; an agent in an unprivileged container may never be able to";
-    let matters = status.mode() == PolicyMode::Enforce && status.policies > 0;
-    (matters && !nodes.is_empty()).then(|| Finding::warn(text, hint))
+    (expects_isolation(status) && !nodes.is_empty()).then(|| Finding::warn(text, hint))
 }
 
 /// Names the selectors of a namespace's policies that match no pod. They may be meant for another Service.
@@ -153,6 +161,17 @@ mod tests {
     use super::*;
     use crate::client::diagnosis::findings::Level;
     use fairlead_proto::v1::PolicyNodeStatus;
+
+    #[test]
+    fn absent_agent_does_not_count_as_enforcing() {
+        let lacks = |mode: PolicyMode, problem: &str| {
+            let nodes = vec![PolicyNodeStatus { problem: problem.into(), ..PolicyNodeStatus::default() }];
+            lacks_enforcement(&PolicyStatus { mode: mode.into(), policies: 1, nodes, ..PolicyStatus::default() })
+        };
+        assert!(lacks(PolicyMode::Enforce, "its agent is away"));
+        assert!(!lacks(PolicyMode::Audit, "its agent is away"));
+        assert!(!lacks(PolicyMode::Enforce, ""));
+    }
 
     #[test]
     fn node_without_rules_fails_only_where_isolation_is_expected() {

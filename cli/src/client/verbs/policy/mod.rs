@@ -4,8 +4,8 @@ mod denials;
 mod host;
 mod mode;
 
-use crate::client::diagnosis::findings::{TextOrJson, any_wrong};
-use crate::client::diagnosis::policy::evaluate_status;
+use crate::client::diagnosis::findings::TextOrJson;
+use crate::client::diagnosis::policy::{evaluate_status, lacks_enforcement};
 use crate::client::failure::Failure;
 use crate::client::installation::command_failure;
 use crate::client::output::print;
@@ -66,5 +66,5 @@ async fn status(global: &GlobalOptions, output: TextOrJson) -> Result<(), Failur
         })
     };
     print(&output.render_with(text, json)?)?;
-    if any_wrong(findings.iter()) { Err(Failure::Silent) } else { Ok(()) }
+    if lacks_enforcement(&status) { Err(Failure::Silent) } else { Ok(()) }
 }
