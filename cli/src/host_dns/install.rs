@@ -32,6 +32,7 @@ pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow
     let settings = Settings {
         name_servers,
         follows_members: cluster.is_node && !has_chosen_servers,
+        allows_other_upstreams: args.allow_other_upstreams,
         domain: cluster.domain,
         namespace: namespace.into(),
         ndots: args.ndots,

@@ -31,7 +31,7 @@ pub(super) async fn follow(global: &GlobalOptions) -> anyhow::Result<()> {
     let servers = others.chain(candidates).copied().collect();
     let cluster = Cluster { domain: installed.domain.clone(), servers, server_names: Vec::new(), is_node: true };
     let own = upstreams::own(&files).await;
-    let needs = probe::Needs { upstreams: &own, uses_tls, allows_other_upstreams: false };
+    let needs = probe::Needs { upstreams: &own, uses_tls, allows_other_upstreams: installed.allows_other_upstreams };
     let working = probe::select_name_servers(&cluster, &needs).await?;
     let name_servers = derive(listed, &members, &working);
 

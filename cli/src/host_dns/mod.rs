@@ -137,7 +137,7 @@ pub async fn install_on_node(global: &GlobalOptions, servers: Option<Vec<String>
         state_dir: None,
         ndots: earlier.as_ref().and_then(|settings| settings.ndots),
         verify: Vec::new(),
-        allow_other_upstreams: false,
+        allow_other_upstreams: earlier.as_ref().is_some_and(|settings| settings.allows_other_upstreams),
         is_part_of_set_up: true,
         dry_run: false,
     };

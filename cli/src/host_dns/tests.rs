@@ -103,6 +103,7 @@ fn settings(name_servers: &str) -> Settings {
     Settings {
         name_servers,
         follows_members: false,
+        allows_other_upstreams: false,
         domain: "cluster.local".into(),
         namespace: "default".into(),
         ndots: None,
@@ -496,6 +497,19 @@ fn link_to_the_file_of_resolvconf_stays_a_link() {
     assert_eq!((root.upstreams(), root.install(NODE).steps), ("192.0.2.1".into(), Vec::new()));
     root.uninstall();
     assert_eq!(root.picture(), before);
+}
+
+#[test]
+fn remembers_whether_other_upstreams_are_allowed() {
+    for (root, mode) in
+        [(Root::with(&[(RESOLV_CONF, ORIGINAL)]), Mode::ResolvConf), (Root::with_resolved(&[]), Mode::Resolved)]
+    {
+        for allows_other_upstreams in [true, false] {
+            root.run(root.plan_install(mode, &Settings { allows_other_upstreams, ..settings(NODE) }));
+            let installed = Settings::installed(&root.host().files).unwrap();
+            assert_eq!(installed.allows_other_upstreams, allows_other_upstreams);
+        }
+    }
 }
 
 #[test]
