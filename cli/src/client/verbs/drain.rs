@@ -16,8 +16,8 @@ use crate::options::{GlobalOptions, duration};
 use clap::Args;
 use fairlead_proto::model::{Key, annotations};
 use fairlead_proto::v1::{
-    AddressAssignment, DeleteRequest, Endpoint, Endpoints, Input, Kind, Object, Service, UpdateRequest, WriteEffect,
-    WriteOptions, input, object,
+    AddressAssignment, DeleteRequest, Endpoint, Endpoints, Input, Kind, Object, Service, ServiceSpec, UpdateRequest,
+    WriteEffect, WriteOptions, input, object,
 };
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -118,7 +118,7 @@ impl Drain<'_> {
             let mut local = self.session.list_stored(&SERVICES, &filter).await?;
             local.retain(|object| {
                 let spec = object.as_service().and_then(|service| service.spec.as_ref());
-                spec.is_some_and(|spec| spec.is_internal_traffic_local())
+                spec.is_some_and(ties_clients_to_a_node)
             });
             for record in self.session.list_stored(&ENDPOINTS, &filter).await? {
                 let is_local = local.iter().any(|service| service.metadata().name == record.metadata().name);
@@ -328,6 +328,12 @@ fn drained_endpoints<'a>(record: &'a Endpoints, drained: &BTreeSet<PodName>) -> 
     record.endpoints.iter().filter(move |endpoint| drained.contains(&(namespace.to_owned(), endpoint.pod_name.clone())))
 }
 
+/// Returns whether some clients can use only the endpoints on one node. Those of a LoadBalancer follow its address.
+fn ties_clients_to_a_node(spec: &ServiceSpec) -> bool {
+    let has_fixed_entry = !spec.is_load_balancer() || !spec.external_ips.is_empty();
+    spec.is_internal_traffic_local() || (spec.is_external_traffic_local() && has_fixed_entry)
+}
+
 /// A backup endpoint counts, because it takes over. If `is_local`, only endpoints on the same node replace each other.
 fn loses_last_endpoint(record: &Endpoints, leaving: &BTreeSet<PodName>, is_local: bool) -> bool {
     let can_serve = |endpoint: &&Endpoint| (endpoint.ready || endpoint.standby) && !endpoint.terminating;
@@ -413,6 +419,21 @@ fn describe_pods_in_use(service: &Service, record: &Endpoints, drained: &BTreeSe
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fairlead_proto::v1::{Node, ObjectMeta, ServicePort};
+
+    #[test]
+    fn local_policy_ties_clients_unless_their_address_can_move() {
+        let spec = |service_type: &str, policy: &str| ServiceSpec {
+            r#type: service_type.into(),
+            external_traffic_policy: policy.into(),
+            ..ServiceSpec::default()
+        };
+        assert!(ties_clients_to_a_node(&spec("NodePort", "Local")));
+        assert!(!ties_clients_to_a_node(&spec("NodePort", "Cluster")));
+        assert!(!ties_clients_to_a_node(&spec("LoadBalancer", "Local")));
+        let external_ips = vec!["192.0.2.1".into()];
+        assert!(ties_clients_to_a_node(&ServiceSpec { external_ips, ..spec("LoadBalancer", "Local") }));
+    }
 
     #[test]
     fn only_an_endpoint_that_the_clients_can_use_replaces_another() {
@@ -433,7 +454,6 @@ mod tests {
         assert!(loses(&["a"], true));
         assert!(!loses(&["b"], true));
     }
-    use fairlead_proto::v1::{Node, ObjectMeta, ServicePort, ServiceSpec};
 
     fn endpoint(pod: &str, node: &str, ready: bool) -> Endpoint {
         let (pod_name, node_name) = (pod.to_owned(), node.to_owned());
