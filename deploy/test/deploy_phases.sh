@@ -299,8 +299,11 @@ phase_reset() {
   play reset || true
   grep -q 'pass -e fairlead_confirm=reset' "$last_play" || fail "reset does not ask whether it is meant"
   on flh1 '! systemd-run --quiet --wait --unit=fairlead-broken false' || fail "no failed unit is there to be cleared"
+  on flh1 'install -D -o fairlead-agent /dev/null /var/lib/fairlead/backups/kept.snapshot'
   play reset -e fairlead_confirm=reset || fail "reset fails"
+  on flh1 'test -O /var/lib/fairlead/backups/kept.snapshot' || fail "reset does not keep the backups for root"
   for one in $(members agents); do
+    on "$one" 'if [ -d /var/lib/fairlead/backups ]; then rm -r /var/lib/fairlead/backups; rmdir /var/lib/fairlead; fi'
     picture "$one" | diff "$run/before-$one" - || fail "reset left something on $one, or took too much"
   done
   if [ -z "$short" ]; then

@@ -1,5 +1,5 @@
 ---
-# Nothing is left, the cluster's data and keys included: -e fairlead_confirm=reset
+# Removes everything but the scheduled backups: -e fairlead_confirm=reset
 - name: Uninstall Fairlead and delete its data
   hosts: servers:agents
   become: true
@@ -16,3 +16,5 @@
       ansible.builtin.include_role:
         name: fairlead.fairlead.fairlead
         tasks_from: reset
+      vars:
+        fairlead_keeps_backups: true

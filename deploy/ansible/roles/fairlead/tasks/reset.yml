@@ -1,5 +1,5 @@
 ---
-# Everything of Fairlead goes from the host: what runs, its rules, its data and keys, its users, and what the roles set.
+# Removes Fairlead's services, rules, data, keys and users, and what the roles set.
 - name: Gather Fairlead host facts
   fairlead.fairlead.host_info:
   register: fairlead_host
@@ -86,6 +86,37 @@
     purge: true
     lock_timeout: 300
 
+- name: Look for scheduled backups
+  ansible.builtin.command:
+    argv: [find, /var/lib/fairlead/backups/, -type, f]
+  register: fairlead_kept
+  changed_when: false
+  # Only servers have the directory.
+  failed_when: false
+  when: fairlead_keeps_backups | default(false)
+
+- name: Remove the data, except for the backups
+  ansible.builtin.command:
+    argv: [find, /var/lib/fairlead/, -mindepth, "1", -maxdepth, "1", "!", -name, backups, -print, -exec, rm, -rf, "{}", +]
+  register: fairlead_data
+  changed_when: fairlead_data.stdout != ''
+  when: fairlead_kept.stdout | default('') != ''
+
+# They must not pass to the next user with the same ID.
+- name: Keep the backups for root, with the cluster's keys in them
+  ansible.builtin.file:
+    path: /var/lib/fairlead/backups
+    owner: root
+    group: root
+    recurse: true
+  when: fairlead_kept.stdout | default('') != ''
+
+- name: Remove the data
+  ansible.builtin.file:
+    path: /var/lib/fairlead
+    state: absent
+  when: fairlead_kept.stdout | default('') == ''
+
 - name: Remove files
   ansible.builtin.file:
     path: "{{ item }}"
@@ -115,7 +146,6 @@
     - /etc/modules-load.d/fairlead.conf
     - /etc/sysctl.d/90-fairlead.conf
     - /etc/fairlead
-    - /var/lib/fairlead
     - "{{ fairlead_staging }}"
   register: fairlead_files
 
