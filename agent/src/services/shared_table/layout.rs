@@ -136,3 +136,23 @@ pub(crate) fn all_tables(is_ipvs: bool) -> Vec<(crate::kernel::keeper::TableFami
     let layout = Layout { family: Family::V4, is_ipvs, answers_probes: true, pool_addresses: BTreeSet::new() };
     vec![(Family::V4.into(), layout.table(Some(&Scope::default())))]
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::kernel::keeper::TableId;
+
+    #[test]
+    fn fallback_guards_the_pools_without_the_other_features() {
+        let mut layout =
+            Layout { family: Family::V4, is_ipvs: false, answers_probes: false, pool_addresses: BTreeSet::new() };
+        assert!(layout.pools_only().is_none());
+
+        layout.pool_addresses.insert("192.0.2.80".parse().unwrap());
+        let id = TableId { family: Family::V4.into(), name: "test" };
+        let script = layout.pools_only().unwrap().script(id);
+        assert_eq!(script.matches("@pool-addresses goto stray").count(), 4, "{script}");
+        assert!(script.contains("192.0.2.80"), "{script}");
+        assert!(!script.contains("opening"), "{script}");
+    }
+}
