@@ -334,12 +334,25 @@ fn ties_clients_to_a_node(spec: &ServiceSpec) -> bool {
     spec.is_internal_traffic_local() || (spec.is_external_traffic_local() && has_fixed_entry)
 }
 
-/// A backup endpoint counts, because it takes over. If `is_local`, only endpoints on the same node replace each other.
+/// Returns whether a port would have no endpoint left in one IP family. If `is_local`, only endpoints on the same node
+/// replace each other.
 fn loses_last_endpoint(record: &Endpoints, leaving: &BTreeSet<PodName>, is_local: bool) -> bool {
-    let can_serve = |endpoint: &&Endpoint| (endpoint.ready || endpoint.standby) && !endpoint.terminating;
-    let lost: Vec<&Endpoint> = drained_endpoints(record, leaving).filter(can_serve).collect();
-    let staying: Vec<&Endpoint> = record.endpoints.iter().filter(can_serve).filter(|it| !lost.contains(it)).collect();
-    lost.iter().any(|lost| !staying.iter().any(|other| !is_local || other.node_name == lost.node_name))
+    let lost: Vec<&Endpoint> = drained_endpoints(record, leaving).filter(|it| can_serve(it)).collect();
+    let staying: Vec<&Endpoint> = record.endpoints.iter().filter(|it| can_serve(it) && !lost.contains(it)).collect();
+    let is_ipv6 = |endpoint: &Endpoint| endpoint.address.contains(':');
+    lost.iter().any(|lost| {
+        let mut others = staying.clone();
+        others.retain(|other| is_ipv6(other) == is_ipv6(lost));
+        others.retain(|other| !is_local || other.node_name == lost.node_name);
+        let is_served = |name: &str| others.iter().flat_map(|other| &other.ports).any(|port| port.name == name);
+        others.is_empty() || !lost.ports.iter().all(|port| is_served(&port.name))
+    })
+}
+
+/// Returns whether an endpoint takes new connections, or is a backup that would.
+fn can_serve(endpoint: &Endpoint) -> bool {
+    let is_working_backup = endpoint.standby && !endpoint.unreachable;
+    (endpoint.ready || is_working_backup) && !endpoint.terminating && endpoint.weight != Some(0)
 }
 
 /// Returns the addresses of a Service with the `Local` policy that have left the node of a drained pod.
@@ -419,7 +432,25 @@ fn describe_pods_in_use(service: &Service, record: &Endpoints, drained: &BTreeSe
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fairlead_proto::v1::{Node, ObjectMeta, ServicePort};
+    use fairlead_proto::v1::{EndpointPort, Node, ObjectMeta, ServicePort};
+
+    #[test]
+    fn replacement_must_take_the_same_connections() {
+        let ports = vec![EndpointPort { name: "http".into(), ..EndpointPort::default() }];
+        let last = Endpoint { address: "10.0.0.1".into(), ports, ..endpoint("a", "n1", true) };
+        let replaces = |other: Endpoint| {
+            let record = Endpoints { endpoints: vec![last.clone(), other], ..Endpoints::default() };
+            !loses_last_endpoint(&record, &[(String::new(), "a".to_owned())].into(), false)
+        };
+        let other = Endpoint { pod_name: "b".into(), ..last.clone() };
+        let backup = Endpoint { ready: false, standby: true, ..other.clone() };
+        assert!(replaces(other.clone()));
+        assert!(replaces(backup.clone()));
+        assert!(!replaces(Endpoint { unreachable: true, ..backup }));
+        assert!(!replaces(Endpoint { weight: Some(0), ..other.clone() }));
+        assert!(!replaces(Endpoint { ports: Vec::new(), ..other.clone() }));
+        assert!(!replaces(Endpoint { address: "fd00::2".into(), ..other }));
+    }
 
     #[test]
     fn local_policy_ties_clients_unless_their_address_can_move() {
