@@ -13,6 +13,17 @@ use tokio::time::Instant;
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of nodes that the progress line names.
 const MAX_PROGRESS_NODES: usize = 3;
+/// The time in which an address's new owner starts to announce it, once it has programmed the move.
+const FIRST_ANNOUNCEMENT_TIME: Duration = Duration::from_secs(1);
+/// Nodes pace their announcements, by default at 40 a second.
+const ANNOUNCEMENT_INTERVAL: Duration = Duration::from_millis(25);
+
+/// Waits for the announcements of LoadBalancer addresses that have moved. Until then, clients still send new connections to
+/// the former owner.
+pub async fn wait_for_announcements(addresses: usize) {
+    let addresses = u32::try_from(addresses).unwrap_or(u32::MAX);
+    tokio::time::sleep(FIRST_ANNOUNCEMENT_TIME + ANNOUNCEMENT_INTERVAL * addresses).await;
+}
 
 /// Waits until all live nodes have programmed `revision`, and returns their number. Prints a warning for each lagging
 /// node whose lease has expired.

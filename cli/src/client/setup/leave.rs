@@ -10,7 +10,7 @@ use crate::client::installation::layout::{ADDRESS_HOOK_UNIT, AGENT, HELPER_UNITS
 use crate::client::installation::plan::Plan;
 use crate::client::installation::record::{Phase, Record};
 use crate::client::installation::{Steps, preflight, request_error};
-use crate::client::programmed::describe_laggard;
+use crate::client::programmed::{describe_laggard, wait_for_announcements};
 use crate::client::verbs::members::warn_of_two_voters;
 use crate::client::verbs::network::removal::Leftovers;
 use crate::system::systemd::Unit;
@@ -185,5 +185,7 @@ async fn drain(node: &OwnIdentity) -> anyhow::Result<()> {
     for laggard in progress.laggards.iter().filter(|laggard| laggard.name != node.name) {
         eprintln!("warning: {}", describe_laggard(laggard));
     }
+    // The response does not say whether addresses have moved, so assume that one has.
+    wait_for_announcements(1).await;
     Ok(())
 }

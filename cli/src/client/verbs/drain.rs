@@ -25,9 +25,6 @@ use std::time::Duration;
 /// Maximum number of attempts to update a node when concurrent writes conflict.
 const MAX_ATTEMPTS: u32 = 8;
 const ON_SAME_NODE: &str = " on the same node (its traffic policy is Local)";
-/// Time for a new owner to start announcing after it has programmed the change, and for each further address. Nodes
-/// pace their announcements, by default at 40 a second.
-const ANNOUNCEMENT_TIME: (Duration, Duration) = (Duration::from_secs(1), Duration::from_millis(25));
 
 /// Flags of `drain`.
 #[derive(Args, Debug)]
@@ -176,9 +173,7 @@ impl Drain<'_> {
             }
             failures.extend(self.addresses_still_on(&marked_nodes, &mut moved).await?);
             if !moved.is_empty() {
-                // Until then, clients still send new connections to the former owner.
-                let count = u32::try_from(moved.len()).unwrap_or(u32::MAX);
-                tokio::time::sleep(ANNOUNCEMENT_TIME.0 + ANNOUNCEMENT_TIME.1 * count).await;
+                programmed::wait_for_announcements(moved.len()).await;
             }
         }
         Failure::combine(failures)?;
