@@ -31,6 +31,18 @@
   loop_control:
     label: "{{ item.name }}"
 
+# The rules guard the pod network, so that goes first.
+- name: Delete the pod network from the container engines
+  ansible.builtin.command:
+    argv: [/usr/bin/fairlead, network, delete]
+  register: fairlead_network_deleted
+  changed_when: true
+  # Older binaries lack the command.
+  failed_when:
+    - fairlead_network_deleted.rc != 0
+    - "'unrecognized subcommand' not in fairlead_network_deleted.stderr"
+  when: fairlead_host.installed != ''
+
 - name: Remove the rules from the kernel
   ansible.builtin.command:
     argv: "{{ ['/usr/bin/fairlead', 'agent', 'cleanup'] + (['--chain-prefix', agent_settings['chain-prefix']]
