@@ -53,6 +53,8 @@ def ufw_limit(lab):
     lab.keep_backends(guarded)
     lab.create_pool()
     lab.create_load_balancer()
+    # Nodes answer probes only once the cluster has a Service, so the very first ones can reach the backend.
+    guarded.host.shell("echo / > /proc/net/xt_recent/DEFAULT")
     lab.case.expect_exit("why exits 0", 0, "why", "web")
     for _ in range(3):
         time.sleep(10)
