@@ -140,6 +140,8 @@ def compare_beside_broken_node(cluster, attempts, rng):
     expect_state("flushed", "away", denied)
     # For n1, that is the same as another machine at its address.
     agent.cleanup()
+    # n2 has forgotten the random ports of its masqueraded flows. If it used one again, n1 would see an allowed flow.
+    case.n1.run("conntrack", "--flush")
     expect_state("removed", "away", denied)
 
 
