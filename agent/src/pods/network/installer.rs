@@ -45,6 +45,8 @@ pub(super) struct Installer {
     pinned_bridge: Option<u32>,
     /// Whether the routes, the tunnel and the bridge's table are known to be gone.
     is_clean: bool,
+    /// Whether the bridge of a network that podman has removed is gone too.
+    has_removed_bridge: bool,
     save_error: LastError,
     bridge_error: LastError,
     pin_error: LastError,
@@ -89,6 +91,7 @@ impl Installer {
             settings_file: SettingsFile::Unknown,
             pinned_bridge: None,
             is_clean: false,
+            has_removed_bridge: false,
             save_error: LastError::default(),
             bridge_error: LastError::default(),
             pin_error: LastError::default(),
@@ -96,15 +99,27 @@ impl Installer {
         }
     }
 
+    /// Deletes the bridge of a removed network, but only once. When the network is created again, its new and still
+    /// empty bridge can appear before the engine has been asked.
+    fn clean_up_after_podman(&mut self, engines: &Engines) {
+        let Some(removed) = engines.removed.as_ref().filter(|removed| removed.is_podman) else {
+            self.has_removed_bridge = false;
+            return;
+        };
+        if self.has_removed_bridge {
+            return;
+        }
+        match bridges::remove_unused_bridges(&removed.subnets) {
+            Ok(()) => self.has_removed_bridge = true,
+            Err(error) => tracing::debug!(%error, "cannot remove the bridge of podman's former network"),
+        }
+    }
+
     /// Applies the intent. Returns the condition if something is wrong.
     pub fn sync(&mut self, intent: &Intent, observed: &Observed) -> Option<HostCondition> {
         let Observed { network, engines, .. } = observed;
         self.bridge = None;
-        if let Some(removed) = engines.removed.as_ref().filter(|removed| removed.is_podman)
-            && let Err(error) = bridges::remove_unused_bridges(&removed.subnets)
-        {
-            tracing::debug!(%error, "cannot remove the bridge of podman's former network");
-        }
+        self.clean_up_after_podman(engines);
         match intent {
             Intent::Unknown => None,
             Intent::On(plan) => match self.install(plan, observed) {

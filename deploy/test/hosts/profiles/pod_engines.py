@@ -42,6 +42,10 @@ def other_networks(case, engine):
 
     case.eventually("the engine's rules for it are gone", engine_rules)
     case.eventually("check names the remedy", lambda: missing("fairlead network create", case.report("check")))
+    # An engine's new bridge is empty for a moment, and the agent may not know yet that the network is back.
+    case.n1.configure("link add returning up type bridge", f"address add {subnet} dev returning")
+    deleted = case.n1.shell("sleep 6; ip link delete returning || echo 'the agent has deleted it'").stdout
+    case.expect("a new bridge in the range stays", deleted.splitlines())
     create_network(case.n1, engine.command[0])
     pods.run_containers()
     pods.expect_reason("after the remedy", "ProbesPass")
