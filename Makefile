@@ -36,7 +36,7 @@ export FAIRLEAD_MEMBER_CACHE := off
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test check test-all test-core test-deploy $(SUITES) record-differential fuzz build deb \
-	tarball dist docs manual build-tests test-api test-package bench bench-programs bench-control-plane bench-kubernetes bench-growth bench-store bench-dataplane bench-dns \
+	tarball dist docs manual build-tests test-api test-package test-arm64 bench bench-programs bench-control-plane bench-kubernetes bench-growth bench-store bench-dataplane bench-dns \
 	bench-failover record-failover bench-pods bench-ui jepsen jepsen-smoke lint lint-rust lint-other rocksdb clean
 
 help: ## list the targets
@@ -139,6 +139,11 @@ test-package: ## test the .deb, the .rpm and install.sh in a Debian container, a
 	@deploy/test/units.sh
 	$(PORTABLE) cargo build --profile $(PROFILE) --locked --package fairlead
 	@deploy/test/package.sh $(PROGRAM)
+
+test-arm64: ## install the arm64 package on an emulated machine, and send requests through a Service (needs root)
+	@$(PREPARE) build deb dist qemu
+	@ARCH=aarch64 $(BUILD) release
+	@deploy/test/package_arm64.sh $(TARGET)/aarch64-unknown-linux-gnu/release/fairlead
 
 bench: bench-programs ## run bench-control-plane, DNS latency and bench-store (needs root; BASELINE=BINARY flags what is 10% worse)
 	@$(PREPARE) bench-dns

@@ -10,6 +10,7 @@ ALONE = {"cpus": math.inf, "is_sampled": False, "limit_seconds": 6 * 3600}
 CPU_BOUND = {"cpus": 1.5, "lock": "cpu-bound"}
 LIFECYCLE_SEEDS = range(1, 31)
 RELEASES_WITH_INIT = ("0.3.0", "0.4.0")
+MAKE_TARGETS = ("lint", "docs", "test", "test-api", "jepsen", "test-package", "test-arm64")
 # Those that need no other build. `make jepsen` runs them all.
 JEPSEN_SCENARIOS = """crash kill pause partition one-way loss clock power behind replace members clients agents five
     pools owners silence distance bandwidth mtu moves hang ranges"""
@@ -67,5 +68,5 @@ SCRIPTS = [
     make("deploy/ansible", "test-deploy", f"PHASES={ANSIBLE_PHASES}"),
     deployment("set-up", "tutorial tutorial_again pod_network mishaps refusals interruptions adoption", SHORT=""),
     *map(upgrade_from, RELEASES_WITH_INIT),
-    *(make(f"make/{target}", target) for target in ("lint", "docs", "test", "test-api", "jepsen", "test-package")),
+    *(make(f"make/{target}", target) for target in MAKE_TARGETS),
 ]

@@ -2,12 +2,14 @@
 # Runs a command as root under a Debian release's kernel, which has WireGuard, IPVS and all of nftables. qemu emulates the
 # machine, so this needs no hardware virtualisation and is slow. The guest has no network card. It sees this machine's files
 # below a layer in memory, and can write only to the folder named with -w.
+# With -a, the machine is an arm64 one, and sees the files of that root instead, which must have busybox-static.
 # The status is the command's. 125: the guest broke, 124: too late.
-# Usage: qemu.sh [-r RELEASE] [-m MEMORY] [-t SECONDS] [-w FOLDER] -- COMMAND [ARGUMENT…]
+# Usage: qemu.sh [-r RELEASE] [-a ROOT] [-m MEMORY] [-t SECONDS] [-w FOLDER] -- COMMAND [ARGUMENT…]
 set -euo pipefail
-memory=1G limit=300 folder="" suite=bookworm
-while getopts r:m:t:w: option; do
+memory=1G limit=300 folder="" suite=bookworm root=/
+while getopts a:r:m:t:w: option; do
   case $option in
+    a) root=$(realpath "$OPTARG") ;;
     r) suite=$OPTARG ;;
     m) memory=$OPTARG ;;
     t) limit=$OPTARG ;;
@@ -16,20 +18,34 @@ while getopts r:m:t:w: option; do
   esac
 done
 shift $((OPTIND - 1))
-[ $# -gt 0 ] || { sed -n '2,6s/^# //p' "$0" >&2; exit 125; }
+[ $# -gt 0 ] || { sed -n '2,7s/^# //p' "$0" >&2; exit 125; }
 if ! { command -v cpio && command -v busybox; } > /dev/null || [ "$(uname -m)" != x86_64 ]; then
   echo "qemu.sh: this needs an x86-64 machine, and: deploy/build/packages.sh qemu" >&2
   exit 125
 fi
 
 # qemu is unpacked and not installed, because its packages conflict with a qemu-utils of another version.
-emulator=$("$(dirname "$0")/../build/unpack-suite.sh" qemu bookworm qemu-system-x86)/root
+unpack=$(dirname "$0")/../build/unpack-suite.sh
+if [ "$root" = / ]; then
+  emulator=$("$unpack" qemu bookworm qemu-system-x86)/root
+  kernel=$("$unpack" kernel "$suite" linux-image-amd64)/root
+  # Newer vector instructions are slow to emulate.
+  machine=("$emulator/usr/bin/qemu-system-x86_64" -machine q35 -cpu Nehalem)
+  console=ttyS0
+  busybox=$(command -v busybox)
+else
+  emulator=$("$unpack" qemu-arm bookworm qemu-system-arm)/root
+  kernel=$(DEBIAN_ARCH=arm64 "$unpack" kernel-arm64 "$suite" linux-image-arm64)/root
+  # The oldest kind of arm64 processor, as in a Raspberry Pi 3.
+  machine=("$emulator/usr/bin/qemu-system-aarch64" -machine virt -cpu cortex-a53)
+  console=ttyAMA0
+  busybox=$root/bin/busybox
+fi
 libraries=$emulator/lib/x86_64-linux-gnu
 export QEMU_MODULE_DIR=$emulator/usr/lib/x86_64-linux-gnu/qemu
 qemu=("$libraries/ld-linux-x86-64.so.2" --library-path "$libraries:$emulator/usr/lib/x86_64-linux-gnu"
-  "$emulator/usr/bin/qemu-system-x86_64" -L "$emulator/usr/share/qemu" -L "$emulator/usr/share/seabios")
+  "${machine[@]}" -L "$emulator/usr/share/qemu" -L "$emulator/usr/share/seabios")
 
-kernel=$("$(dirname "$0")/../build/unpack-suite.sh" kernel "$suite" linux-image-amd64)/root
 # From Debian 13 on, the modules are in /usr and compressed.
 [ -e "$kernel/lib" ] || ln -s usr/lib "$kernel/lib"
 release=$(basename "$kernel"/lib/modules/*)
@@ -47,7 +63,7 @@ trap 'exit 130' INT
 trap 'exit 143' TERM
 mkdir -p "$desk"/{status,initrd/{bin,modules,host,memory,new}}
 folder=${folder:-$desk/status}
-cp "$(command -v busybox)" "$desk/initrd/bin"
+cp "$busybox" "$desk/initrd/bin"
 number=100
 for module in $(modprobe --dirname "$kernel" --set-version "$release" --show-depends --all virtio_pci 9pnet_virtio 9p overlay \
   | awk '$1 == "insmod" && !seen[$2]++ {print $2}'); do
@@ -56,6 +72,7 @@ for module in $(modprobe --dirname "$kernel" --set-version "$release" --show-dep
 done
 {
   echo 'export PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin HOME=/root LC_ALL=C.UTF-8'
+  printf 'mkdir -p %q\n' "$desk/status" "$folder" "$PWD"
   printf 'mount -t 9p -o trans=virtio,version=9p2000.L %s %q\n' status "$desk/status" folder "$folder"
   # The kernel would load them one by one, and start an nftables transaction again after each.
   echo 'modprobe -a nft_{chain_nat,compat,ct,fib_inet,fib_ipv4,fib_ipv6,hash,limit,masq,meta_bridge,nat,numgen}'
@@ -76,7 +93,7 @@ for pair in proc:proc sysfs:sys devtmpfs:dev tmpfs:run; do mount -t \${pair%:*} 
 mkdir -p /new/dev/shm /new/usr/lib/modules/$release
 ln -s /proc/self/fd /new/dev/fd
 ln -s fd/0 /new/dev/stdin
-mount -o bind "/host$kernel/lib/modules/$release" /new/usr/lib/modules/$release
+mount -t 9p -o trans=virtio,version=9p2000.L,ro,cache=loose,msize=512000 modules /new/usr/lib/modules/$release
 cp /command /new/run/command
 exec switch_root /new /bin/bash /run/command
 INIT
@@ -84,11 +101,12 @@ chmod 755 "$desk/initrd/init"
 (cd "$desk/initrd" && find . | cpio --quiet --create --format=newc) > "$desk/initrd.cpio"
 
 share() { echo "local,mount_tag=$1,path=${2//,/,,},security_model=none,multidevs=remap"; }
-# Newer vector instructions are slow to emulate. With random addresses, qemu would translate a program at each start.
+# With random addresses, qemu would translate a program at each start.
 # The guest counts 1 ns for each instruction. On a slow or busy machine its clock slows down, so that no deadline is missed.
-timeout --kill-after=5 "$limit" "${qemu[@]}" -machine q35 -cpu Nehalem -icount shift=0 -m "$memory" -nic none -no-reboot \
+timeout --kill-after=5 "$limit" "${qemu[@]}" -icount shift=0 -m "$memory" -nic none -no-reboot \
   -display none -monitor none -serial stdio -kernel "$kernel/boot/vmlinuz-$release" -initrd "$desk/initrd.cpio" \
-  -append 'console=ttyS0 loglevel=0 panic=-1 mitigations=off norandmaps init_on_alloc=0' -virtfs "$(share host /),readonly=on" \
+  -append "console=$console loglevel=0 panic=-1 mitigations=off norandmaps init_on_alloc=0" \
+  -virtfs "$(share host "$root"),readonly=on" -virtfs "$(share modules "$kernel/lib/modules/$release"),readonly=on" \
   -virtfs "$(share status "$desk/status")" -virtfs "$(share folder "$folder")" < /dev/null &
 guest=$! ended=0
 wait "$guest" || ended=$?
