@@ -71,7 +71,7 @@ def mariadb(lab: Lab) -> None:
 
     # This control shows that MariaDB does notice a probe that connects.
     exposure = host.path(FILE).read_text()
-    host.write(FILE, exposure.replace("failureThreshold: 2", "failureThreshold: 3"))
+    host.write(FILE, exposure.replace("halfOpen: true", "halfOpen: false"))
     wait_for("an edited probe to get its host banned", lambda: aborted_connections(host) > aborted_at_start + 2)
     banned = "".join(login_problems(host, host.ip[4]))
     lab.expect("an edited probe opens full connections", [] if "is blocked" in banned else [f"login: {banned}"])
