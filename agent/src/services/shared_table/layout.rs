@@ -112,6 +112,10 @@ impl Layout {
             // With `br_netfilter`, a unicast solicitation passes here before it reaches the packet socket.
             rules.push("icmpv6 type nd-neighbor-solicit accept".to_owned());
         }
+        // An old kernel cannot reject before routing, so this belongs to the rules that the host is asked about first.
+        if self.answers_probes {
+            rules.push("ct state new meta l4proto udp reject".to_owned());
+        }
         rules.push("drop".to_owned());
         table.chains.push(TableChain::regular("stray", rules));
     }

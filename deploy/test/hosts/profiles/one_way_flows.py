@@ -53,6 +53,10 @@ def one_way(case):
         send_twice(sender)
     create_pool(case, case.n1, [LAN[200]])
     balance(case, "sink", "sink")
+    # Until the rules were there, a missing neighbour could cause errors too.
+    time.sleep(4)
+    for sender in older:
+        send_twice(sender)
     case.eventually("older flows to another port are refused", lambda: [str(s) for s in older if not send_twice(s)])
 
     count_tags = f"type filter hook input priority 200; udp dport {SINK_PORT} meta priority != none counter;"
