@@ -241,16 +241,22 @@ impl Tester {
     async fn run(self, permits: Rc<Semaphore>, is_suspect: bool) -> Finding {
         // The semaphore is never closed, so this is always a permit.
         let _permit = permits.acquire().await;
+        let mut may_serve_clients = false;
         if !is_suspect {
             let (dry, real, endpoints, clients) =
                 futures::join!(self.passes_dry(), self.passes_real(), self.endpoints_accept(), self.clients_pass());
-            if dry && real && endpoints && clients {
+            // Endpoints that see their clients' addresses may turn some of them away on purpose.
+            if dry && real && endpoints && (clients || self.plan.keeps_source) {
                 return Finding::Passed;
             }
+            may_serve_clients = self.plan.keeps_source && dry && clients;
         }
         let count = self.plan.backends.burst_size();
         let tested = self.prober.test(&self.key, &self.plan, count, FRESH, ProbeKind::LikeClient).await;
         match tested.finding {
+            Some(Finding::Failed(fault)) if may_serve_clients && fault.verdict == Verdict::EndpointsUnreachable => {
+                Finding::NotTested("the endpoints do not answer other nodes, and may admit only clients".to_owned())
+            }
             Some(finding) => finding,
             None => Finding::NotTested("the Service changed during the test".to_owned()),
         }
@@ -286,8 +292,7 @@ impl Tester {
 
     /// The one real probe may get the node's own endpoint, and then misses a fault in forwarding. Clients do not.
     async fn clients_pass(&self) -> bool {
-        // An endpoint that admits only its clients' addresses would fail the thorough test.
-        self.plan.keeps_source || !self.prober.has_failing_clients(&self.key, &self.plan).await
+        !self.prober.has_failing_clients(&self.key, &self.plan).await
     }
 
     async fn endpoints_accept(&self) -> bool {

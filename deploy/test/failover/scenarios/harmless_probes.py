@@ -103,6 +103,7 @@ def allow_list(lab, table):
     loads, before = lab.start_loads(lab.client, addresses), lab.placement()
     time.sleep(25)
     lab.case.expect_exit("check agrees that the clients are served", 0, "check")
+    lab.case.expect_exit("the probes of one check do not fail the next", 0, "check")
     lab.expect_no_failures("no connection fails", *loads)
     lab.expect("nothing moves", differs(lab.placement(), before))
     expect_nothing_silent(lab)
