@@ -14,7 +14,7 @@ use crate::host::settings::SettingsContext;
 use crate::host::topology::{self, Peers};
 use crate::host::usage::Usage;
 use crate::host::{Options, PublishedBySource, facts, reverse_path, source_routes};
-use crate::kernel::linux::{RouteSocket, in_namespace};
+use crate::kernel::linux::{ANY_PORT, RouteSocket, in_namespace, source_address};
 use crate::kernel::network::Network;
 use crate::plan::published::PublishedPort;
 use crate::plan::{Family, HostFacts, NodeFacts};
@@ -24,7 +24,7 @@ use fairlead_proto::v1::HostCondition;
 use fairlead_proto::view::{NamespacedName, NodeView, ViewChanges};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -288,7 +288,8 @@ impl HostController {
         let old = *self.outputs.node_ip.borrow();
         let mut new = old;
         if self.options.follows_node_ip && !old.is_loopback() {
-            let sources: Vec<IpAddr> = servers.iter().copied().filter_map(source_address).collect();
+            let sources: Vec<IpAddr> =
+                servers.iter().filter_map(|server| source_address((*server, ANY_PORT)).ok()).collect();
             let interface = self.options.node_interface.as_deref();
             let hints = Hints { interface, sources: &sources, is_booting: self.started.elapsed() < BOOT_TIME };
             new = node_address::primary(old, &self.network, &hints);
@@ -469,14 +470,4 @@ fn save_if_changed(record: &Record, saved: &mut Record, disk: &mut DiskWorker, s
         }
     });
     saved.clone_from(record);
-}
-
-/// Returns the address from which this host would reach `server`, or `None` if it has no route there.
-fn source_address(server: IpAddr) -> Option<IpAddr> {
-    const ANY_PORT: u16 = 1;
-    let wildcard = if server.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-    let socket = UdpSocket::bind(wildcard).ok()?;
-    // Connecting a UDP socket chooses the route and sends nothing.
-    socket.connect((server, ANY_PORT)).ok()?;
-    Some(socket.local_addr().ok()?.ip())
 }

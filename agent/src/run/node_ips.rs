@@ -5,11 +5,11 @@ use crate::config::Config;
 use crate::error::{AgentError, run_blocking};
 use crate::host::node_address;
 use crate::kernel::linux::RouteSocket;
+use crate::kernel::linux::source_address;
 use crate::kernel::network::Network;
 use crate::plan::Family;
 use fairlead_proto::view::NodeView;
 use std::net::IpAddr;
-use tokio::net::UdpSocket;
 
 /// Returns whether a configured address leaves the choice to the agent, as `0.0.0.0` and `::` do.
 pub(super) fn is_automatic(configured: Option<IpAddr>) -> bool {
@@ -70,20 +70,16 @@ async fn detect_source_address(servers: &[String], family: Option<Family>) -> Re
     let mut last_error = String::new();
     for server in servers {
         let server = server.split_once("://").map_or(server.as_str(), |(_, rest)| rest);
-        let source_address = async {
+        let detected = async {
             let target = fairlead_proto::resolve::lookup(server)
                 .await?
                 .into_iter()
                 .find(|target| family.is_none_or(|family| family == Family::from_ip(target.ip())))
                 .ok_or_else(|| std::io::Error::other("the name resolves to no address"))?;
-            let local = if target.is_ipv4() { "0.0.0.0:0" } else { "[::]:0" };
-            let socket = UdpSocket::bind(local).await?;
-            // Nothing is sent: connecting a UDP socket only chooses the route.
-            socket.connect(target).await?;
-            socket.local_addr()
+            source_address(target)
         };
-        match source_address.await {
-            Ok(address) => return Ok(address.ip()),
+        match detected.await {
+            Ok(address) => return Ok(address),
             Err(error) => last_error = format!("{server}: {error}"),
         }
     }

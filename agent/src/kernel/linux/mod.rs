@@ -16,6 +16,7 @@ pub(crate) mod routing_rules;
 pub(crate) mod rtnetlink;
 mod save;
 pub(crate) mod socket_buffers;
+mod source_address;
 mod starved;
 pub mod sysctl;
 pub(crate) mod wire;
@@ -34,6 +35,7 @@ pub use nftables::Nftables;
 pub(crate) use nftables::netlink::{ExpiringElement, NftSocket, Watch as NftablesWatch, parse_expiring};
 pub(crate) use program::run;
 pub use rtnetlink::{NetworkWatch, RouteSocket};
+pub(crate) use source_address::{ANY_PORT, source_address};
 pub(crate) use wire::parse_address as address_of;
 
 #[cfg(not(without_compat))]
