@@ -35,6 +35,8 @@ type Connection = watch::Receiver<Option<Channel>>;
 #[derive(Default)]
 pub struct PodWriter {
     failed: BTreeMap<NamespacedName, FailedWrite>,
+    /// The revision of the latest write, until the view has it.
+    unseen_revision: Option<u64>,
     /// The start of the current rate-limit window and the number of Events sent in it.
     event_window: Option<(Instant, u32)>,
     /// The idempotency key of the Event being sent, which its retries share.
@@ -91,6 +93,7 @@ impl PodWriter {
             match result {
                 Ok((name, op, Ok(revision))) => {
                     outcome.revision = outcome.revision.max(revision);
+                    self.unseen_revision = Some(outcome.revision);
                     if let PodOp::Mark { uid, .. } = op {
                         outcome.marked.push(uid);
                     }
@@ -105,6 +108,11 @@ impl PodWriter {
         outcome
     }
 
+    /// Notes the revision of the view from which the next writes are planned.
+    pub(super) fn note_view(&mut self, revision: u64) {
+        self.unseen_revision.take_if(|unseen| *unseen <= revision);
+    }
+
     /// Returns a message for each write that the servers rejected for a non-transient reason.
     pub fn rejections(&self) -> impl Iterator<Item = String> {
         self.failed.values().filter_map(|failed| failed.problem.clone())
@@ -117,9 +125,10 @@ impl PodWriter {
         let previous = self.failed.get(&name).filter(|failed| !is_conflict || failed.code == code);
         let previous_backoff = previous.map_or(Duration::ZERO, |failed| failed.backoff);
         let backoff = (previous_backoff * 2).clamp(BACKOFF.0, BACKOFF.1);
+        // After a write whose outcome was unknown, only time tells whether the view is behind.
+        let may_be_behind = self.unseen_revision.is_some() || backoff < VIEW_LAG;
         let problem = match status.code() {
-            // At first the view may just be behind, as after a write whose outcome was unknown.
-            Code::AlreadyExists | Code::NotFound if backoff < VIEW_LAG => None,
+            Code::AlreadyExists | Code::NotFound if may_be_behind => None,
             Code::AlreadyExists => Some(format!("pod {name} already exists on another node: rename the workload")),
             Code::InvalidArgument | Code::PermissionDenied | Code::NotFound | Code::ResourceExhausted => {
                 Some(format!("pod {name}: {}", status.message()))
@@ -236,6 +245,7 @@ fn ignore_not_found(deleted: Result<Response<WorkloadResponse>, Status>) -> Resu
 #[cfg(test)]
 mod tests {
     use super::*;
+    use fairlead_proto::model::Invalid;
 
     #[tokio::test(start_paused = true)]
     async fn request_is_given_up_when_its_connection_is_replaced() {
@@ -264,7 +274,21 @@ mod tests {
         assert_eq!(problems_after(Code::AlreadyExists, 1), 0);
         assert_eq!(problems_after(Code::AlreadyExists, 4), 1);
     }
-    use fairlead_proto::model::Invalid;
+
+    #[test]
+    fn own_write_that_a_slow_view_lacks_is_no_conflict() {
+        let mut writer = PodWriter { unseen_revision: Some(7), ..PodWriter::default() };
+        let mut problems_at = |revision| {
+            writer.note_view(revision);
+            for _ in 0..10 {
+                let op = PodOp::Remove { uid: String::new() };
+                writer.record_failure(NamespacedName::new("default", "web"), op, &Status::already_exists(""));
+            }
+            writer.rejections().count()
+        };
+        assert_eq!(problems_at(6), 0);
+        assert_eq!(problems_at(7), 1);
+    }
 
     fn rejection(cause: &Invalid) -> Status {
         let problem = Problem { reason: "Invalid".into(), causes: vec![cause.to_wire()], ..Problem::default() };
