@@ -36,13 +36,15 @@ pub async fn maintain(channels: Channels, inventory: Inventory, shared_table: Sh
     let mut errors = ErrorLog::new("filter", "cannot install the nftables rules for LoadBalancer addresses");
     let mut rules = Rules::new(inventory, shared_table);
     let sync = move |inputs: Arc<Inputs>| {
-        let result = rules.sync(&inputs);
+        // This comes first. Until the fallback is in effect, the kernel answers ARP for other nodes' addresses.
         let wants_arp = inputs.has_local_routes && inputs.addresses.keys().any(IpAddr::is_ipv4);
+        let checked = if wants_arp { rules.check_support(TableFamily::Arp) } else { Ok(()) };
         let lacks_arp = wants_arp && rules.lacks(TableFamily::Arp);
-        installed.send_replace(Some(inputs));
         if *needs_fallback.borrow() != Some(lacks_arp) {
             needs_fallback.send_replace(Some(lacks_arp));
         }
+        let result = checked.and(rules.sync(&inputs));
+        installed.send_replace(Some(inputs));
         if errors.record(result) { rules.status() } else { Status::Failed }
     };
     keeper::maintain(None, SCHEDULE, inputs, cancel, sync).await;
@@ -111,18 +113,30 @@ impl Rules {
     }
 
     fn sync_table(&mut self, family: TableFamily, inputs: &Inputs, settings: Settings) -> Result<(), KernelError> {
-        let Some(keeper) = self.tables.iter_mut().find(|keeper| keeper.id().family == family) else { return Ok(()) };
+        if self.lacks(family) {
+            return Ok(());
+        }
         let wanted = inputs.table(family, settings);
         // A takeover waits for its handoff, so the support for that is checked in advance.
-        let needs_support = wanted.is_some() || inputs.may_need(family);
-        if needs_support && !self.supported.contains(&family) {
-            if !is_supported(keeper)? {
-                self.tables.retain(|keeper| keeper.id().family != family);
-                return Ok(());
-            }
-            self.supported.push(family);
+        if wanted.is_some() || inputs.may_need(family) {
+            self.check_support(family)?;
         }
-        keeper.sync(wanted.as_ref())
+        let keeper = self.tables.iter_mut().find(|keeper| keeper.id().family == family);
+        keeper.map_or(Ok(()), |keeper| keeper.sync(wanted.as_ref()))
+    }
+
+    /// Finds out whether the host supports the table of this family, unless that is known.
+    fn check_support(&mut self, family: TableFamily) -> Result<(), KernelError> {
+        if self.supported.contains(&family) {
+            return Ok(());
+        }
+        let Some(keeper) = self.tables.iter().find(|keeper| keeper.id().family == family) else { return Ok(()) };
+        if is_supported(keeper)? {
+            self.supported.push(family);
+        } else {
+            self.tables.retain(|keeper| keeper.id().family != family);
+        }
+        Ok(())
     }
 
     /// Runs no program while no chain is needed, except once to remove those of an earlier run.

@@ -139,6 +139,7 @@ def owner_dies(lab, carrier, leads):
 def agent_restart(lab):
     addresses = start(lab)
     owner = lab.owner(addresses[4])
+    lab.expect("only the owner answers for a new address", lab.responder_problems(addresses[4], owner))
     remote = lab.others(owner)[0].name
     held = [Connection(lab.client, address, SERVICE_PORT, remote) for address in addresses.values()]
     loads = lab.start_loads(lab.client, addresses)

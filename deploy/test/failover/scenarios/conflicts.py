@@ -58,3 +58,11 @@ def requested_address_in_use(lab):
     lab.expect("the Service gets the addresses once they are free", differs(lab.wait_until_announced(), machine.ip))
     lab.expect_reachable_from_scratch("without the machine", machine.ip)
     lab.case.expect_exit("why exits 0", 0, "why", "public")
+
+
+@scenario("address-routed-locally", "a node answers for the pool's first address, because of its own local route")
+def address_routed_locally(lab):
+    lab.start()
+    lab.nodes[1].host.configure(f"route add local {LAN[200][4]} dev lo")
+    addresses = lab.create_load_balancer_on(lab.nodes[0])
+    lab.expect("the Service gets the next address", differs(addresses[4], LAN[201][4]))

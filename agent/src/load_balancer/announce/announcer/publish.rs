@@ -2,10 +2,13 @@
 
 use super::Announcer;
 use crate::host::conditions::{ADDRESS_LINKS, ADDRESSES_STABLE};
+use crate::kernel::linux::{ANY_PORT, source_address};
+use crate::load_balancer::announce::assignments::Ports;
 use crate::load_balancer::announce::conditions;
 use crate::load_balancer::announce::filter_rules::Inputs;
 use fairlead_proto::model::host::MAX_SERVICES;
 use fairlead_proto::v1::HostCondition;
+use std::net::IpAddr;
 use std::sync::Arc;
 
 impl Announcer {
@@ -43,8 +46,17 @@ impl Announcer {
         // Filtering an address that the host itself has would close the host's own ports.
         let own = interfaces.addresses();
         let mut addresses = self.assignments.ports();
-        addresses.retain(|ip, _| !own.contains(ip));
         let is_ipvs = self.context.mode == "ipvs";
+        if is_ipvs {
+            // The data plane adds a local route as soon as the probing ends, and the ARP filter must be there first.
+            // If another program has added such a route, the probes must get their answer.
+            let new = self
+                .assignments
+                .iter()
+                .filter(|it| it.assignment.probing && it.ip.is_ipv4() && !has_local_route(it.ip));
+            addresses.extend(new.map(|it| (it.ip, Ports::new())));
+        }
+        addresses.retain(|ip, _| !own.contains(ip));
         let inputs = Inputs {
             addresses,
             translates: !is_ipvs,
@@ -86,4 +98,9 @@ fn update<T: PartialEq>(current: &mut T, new: T) -> bool {
     let is_different = *current != new;
     *current = new;
     is_different
+}
+
+/// Returns whether the host delivers packets for this IPv4 address to itself.
+fn has_local_route(ip: IpAddr) -> bool {
+    source_address((ip, ANY_PORT)).is_ok_and(|source| source == ip)
 }
