@@ -2,9 +2,10 @@
 //! grace period ends. A node's LoadBalancer addresses move in the same revision that marks it. The command returns once
 //! every node has programmed the change, and the addresses that moved have been announced.
 //!
-//! Invariant: it never reports success while a node may still send new connections to a drained pod. If a node lags or
-//! has stopped sending heartbeats, a Service has no other endpoint, or an address has no other node, it names the cause
-//! and exits with 1. A drain that would leave a Service without any endpoint is refused before anything is changed.
+//! Invariant: it names every way by which new connections may still reach a drained pod. If a node lags or has stopped
+//! sending heartbeats, a Service has no other endpoint, or an address has no other node, it exits with 1. Clients that
+//! bypass a LoadBalancer get only a warning. A drain that would leave a Service's clients without any endpoint is
+//! refused before anything is changed.
 
 use crate::client::failure::Failure;
 use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
@@ -165,11 +166,22 @@ impl Drain<'_> {
                 Err(failure) => failures.push(failure),
             }
         }
+        let mut exception = "";
         if revision > 0 {
             let mut moved = BTreeSet::new();
+            let mut remaining = Vec::new();
             match programmed::wait_strict(self.session, revision, timeout).await {
-                Ok(_) => failures.extend(self.services_still_using(&drained, &mut moved).await?),
+                Ok(_) => remaining = self.remaining_traffic(&drained, &mut moved).await?,
                 Err(failure) => failures.push(failure),
+            }
+            for traffic in remaining {
+                match traffic {
+                    RemainingTraffic::Clients(message) => failures.push(Failure::local(message)),
+                    RemainingTraffic::BypassingLoadBalancer(message) => {
+                        eprintln!("Warning: {message}");
+                        exception = ", except as warned";
+                    }
+                }
             }
             failures.extend(self.addresses_still_on(&marked_nodes, &mut moved).await?);
             if !moved.is_empty() {
@@ -177,7 +189,7 @@ impl Drain<'_> {
             }
         }
         Failure::combine(failures)?;
-        print(&format!("drained: no node sends new connections to the drained pods (revision {revision})\n"))
+        print(&format!("drained: no node sends new connections to the drained pods{exception} (revision {revision})\n"))
     }
 
     async fn undo(&self, nodes: &[&str], timeout: Duration) -> Result<(), Failure> {
@@ -277,15 +289,15 @@ impl Drain<'_> {
         Ok(failures)
     }
 
-    /// Returns a failure for each Service that still sends new connections to a drained pod. Adds the addresses that
-    /// have left such a pod's node to `moved`.
-    async fn services_still_using(
+    /// Describes each Service that still sends new connections to a drained pod. Adds the addresses that have left such
+    /// a pod's node to `moved`.
+    async fn remaining_traffic(
         &self,
         drained: &BTreeSet<PodName>,
         moved: &mut BTreeSet<String>,
-    ) -> Result<Vec<Failure>, Failure> {
+    ) -> Result<Vec<RemainingTraffic>, Failure> {
         let namespaces: BTreeSet<&String> = drained.iter().map(|(namespace, _)| namespace).collect();
-        let mut failures = Vec::new();
+        let mut remaining = Vec::new();
         for namespace in namespaces {
             let filter = Filter { namespace: namespace.clone(), chunk_size: DEFAULT_CHUNK_SIZE, ..Filter::default() };
             let services = self.session.list_stored(&SERVICES, &filter).await?;
@@ -296,11 +308,10 @@ impl Drain<'_> {
                     records.iter().find(|record| record.metadata().name == name).and_then(Object::as_endpoints);
                 let Some(record) = record else { continue };
                 moved.extend(moved_addresses(service, record, drained).map(|assignment| assignment.ip.clone()));
-                let problem = describe_pods_in_use(service, record, drained);
-                failures.extend(problem.map(|problem| Failure::local(format!("service {namespace}/{name} {problem}"))));
+                remaining.extend(describe_pods_in_use(&format!("{namespace}/{name}"), service, record, drained));
             }
         }
-        Ok(failures)
+        Ok(remaining)
     }
 }
 
@@ -366,28 +377,34 @@ fn moved_addresses<'a>(
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum LocalTraffic {
     None,
-    /// Other nodes announce the Service's load-balancer addresses.
-    OnlyNodePorts,
+    /// The LoadBalancer has left the node, but a NodePort or a router's old route can still lead there.
+    BypassingLoadBalancer,
     Any,
 }
 
 fn local_traffic(service: &Service, node: &str) -> LocalTraffic {
     let Some(spec) = &service.spec else { return LocalTraffic::None };
-    let ingress = service.status.iter().flat_map(|status| &status.load_balancer).flat_map(|status| &status.ingress);
-    // When a router stops using a withdrawn route is unknown.
-    let is_elsewhere = |assignment: &AddressAssignment| {
-        !assignment.routed && !assignment.nodes.is_empty() && assignment.nodes.iter().all(|owner| owner != node)
-    };
-    let are_addresses_elsewhere = spec.external_ips.is_empty()
-        && !service.assignments.is_empty()
-        && service.assignments.iter().all(is_elsewhere)
-        && ingress.count() <= service.assignments.len();
-    match (spec.is_internal_traffic_local(), spec.is_external_traffic_local()) {
-        (true, _) => LocalTraffic::Any,
-        (_, true) if !are_addresses_elsewhere => LocalTraffic::Any,
-        (_, true) if spec.ports.iter().any(|port| port.node_port != 0) => LocalTraffic::OnlyNodePorts,
-        _ => LocalTraffic::None,
+    if ties_clients_to_a_node(spec) {
+        return LocalTraffic::Any;
     }
+    if !spec.is_external_traffic_local() {
+        return LocalTraffic::None;
+    }
+    let has_other_owner = |assignment: &AddressAssignment| {
+        !assignment.nodes.is_empty() && assignment.nodes.iter().all(|owner| owner != node)
+    };
+    if !service.assignments.iter().all(has_other_owner) {
+        return LocalTraffic::Any;
+    }
+    // When a router or another program's load balancer stops using the node is unknown.
+    let is_routed = service.assignments.iter().any(|assignment| assignment.routed);
+    let ingress = service.status.iter().flat_map(|status| &status.load_balancer).flat_map(|status| &status.ingress);
+    let has_foreign_address = ingress.count() > service.assignments.len();
+    let has_node_port = spec.ports.iter().any(|port| port.node_port != 0);
+    if has_node_port || is_routed || has_foreign_address {
+        return LocalTraffic::BypassingLoadBalancer;
+    }
+    LocalTraffic::None
 }
 
 /// Returns the endpoints of the drained pods to which a Service still sends new connections.
@@ -406,22 +423,42 @@ fn drained_pods_in_use<'a>(service: &Service, record: &'a Endpoints, drained: &B
     drained_endpoints(record, drained).filter(is_used).collect()
 }
 
-/// Completes the sentence "service NAME …", if the Service still sends new connections to a drained pod.
-fn describe_pods_in_use(service: &Service, record: &Endpoints, drained: &BTreeSet<PodName>) -> Option<String> {
+/// New connections that still reach a drained pod, with the message that says so.
+enum RemainingTraffic {
+    /// Those of the Service's ordinary clients. The drain has failed.
+    Clients(String),
+    /// Only those that are sent to the pod's node, although the LoadBalancer has left it.
+    BypassingLoadBalancer(String),
+}
+
+/// Returns `None` if the Service called `name` sends no new connections to a drained pod.
+fn describe_pods_in_use(
+    name: &str,
+    service: &Service,
+    record: &Endpoints,
+    drained: &BTreeSet<PodName>,
+) -> Option<RemainingTraffic> {
     let in_use = Some(drained_pods_in_use(service, record, drained)).filter(|in_use| !in_use.is_empty())?;
     let pods = in_use.iter().map(|endpoint| format!("pod {}", endpoint.pod_name)).collect::<Vec<_>>().join(", ");
+    if in_use.iter().any(|endpoint| endpoint.ready) {
+        let message =
+            format!("service {name} still has a drained pod as a ready endpoint: new connections go to {pods}");
+        return Some(RemainingTraffic::Clients(message));
+    }
+    let until = "until the grace period ends";
     let has_ready_endpoint = record.endpoints.iter().any(|endpoint| endpoint.ready);
-    let all_have = |traffic| in_use.iter().all(|endpoint| local_traffic(service, &endpoint.node_name) == traffic);
-    let is_local = has_ready_endpoint && !all_have(LocalTraffic::None);
-    let qualifier = if is_local { ON_SAME_NODE } else { "" };
-    let hint = if is_local && all_have(LocalTraffic::OnlyNodePorts) && !in_use.iter().any(|endpoint| endpoint.ready) {
-        ", but only through that node's NodePort; other nodes announce the LoadBalancer addresses"
-    } else {
-        ""
-    };
-    Some(format!(
-        "has no other ready endpoint{qualifier}: new connections still go to {pods} until the grace period ends{hint}"
-    ))
+    let is_bypassing =
+        |endpoint: &&Endpoint| local_traffic(service, &endpoint.node_name) == LocalTraffic::BypassingLoadBalancer;
+    if has_ready_endpoint && in_use.iter().all(is_bypassing) {
+        return Some(RemainingTraffic::BypassingLoadBalancer(format!(
+            "service {name} has no other ready endpoint{ON_SAME_NODE}: connections that are still sent to that node, \
+             such as to its NodePort, go to {pods} {until}"
+        )));
+    }
+    let qualifier = if has_ready_endpoint { ON_SAME_NODE } else { "" };
+    Some(RemainingTraffic::Clients(format!(
+        "service {name} has no other ready endpoint{qualifier}: new connections still go to {pods} {until}"
+    )))
 }
 
 #[cfg(test)]
@@ -504,19 +541,39 @@ mod tests {
         let metadata = Some(ObjectMeta { namespace: "default".into(), ..ObjectMeta::default() });
         let endpoints = vec![endpoint("a", "n1", false), endpoint("b", "n2", true)];
         let record = Endpoints { metadata, endpoints, ..Endpoints::default() };
-        let examine = |owner: &str, former_owner: &str, node_port| {
-            let ports = vec![ServicePort { node_port, ..ServicePort::default() }];
-            let spec = Some(ServiceSpec { external_traffic_policy: "Local".into(), ports, ..ServiceSpec::default() });
-            let (nodes, former_owner) = (vec![owner.to_owned()], former_owner.to_owned());
-            let assignments = vec![AddressAssignment { nodes, former_owner, ..AddressAssignment::default() }];
-            let service = Service { spec, assignments, ..Service::default() };
-            let problem = describe_pods_in_use(&service, &record, &drained());
-            (moved_addresses(&service, &record, &drained()).count(), problem.map(|text| text.contains("NodePort")))
+        let service = |owner: &str, former_owner: &str| {
+            let spec = ServiceSpec {
+                r#type: "LoadBalancer".into(),
+                external_traffic_policy: "Local".into(),
+                ports: vec![ServicePort::default()],
+                ..ServiceSpec::default()
+            };
+            let assignment = AddressAssignment {
+                nodes: vec![owner.to_owned()],
+                former_owner: former_owner.to_owned(),
+                ..AddressAssignment::default()
+            };
+            Service { spec: Some(spec), assignments: vec![assignment], ..Service::default() }
         };
-        assert_eq!(examine("n2", "n1", 0), (1, None));
-        assert_eq!(examine("n2", "n1", 30_080), (1, Some(true)));
-        assert_eq!(examine("n2", "", 0), (0, None));
-        assert_eq!(examine("n1", "n2", 0), (0, Some(false)));
+        let examine = |service: &Service| {
+            let outcome = match describe_pods_in_use("web", service, &record, &drained()) {
+                None => "success",
+                Some(RemainingTraffic::BypassingLoadBalancer(_)) => "warning",
+                Some(RemainingTraffic::Clients(_)) => "failure",
+            };
+            (moved_addresses(service, &record, &drained()).count(), outcome)
+        };
+        assert_eq!(examine(&service("n2", "n1")), (1, "success"));
+        assert_eq!(examine(&service("n2", "")), (0, "success"));
+        assert_eq!(examine(&service("n1", "n2")), (0, "failure"));
+
+        let mut with_node_port = service("n2", "n1");
+        with_node_port.spec.as_mut().unwrap().ports[0].node_port = 30_080;
+        assert_eq!(examine(&with_node_port), (1, "warning"));
+
+        let mut routed = service("n2", "");
+        routed.assignments[0].routed = true;
+        assert_eq!(examine(&routed), (0, "warning"));
     }
 
     #[test]

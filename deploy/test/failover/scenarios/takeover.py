@@ -133,12 +133,12 @@ def shared_address(lab):
     lab.expect_no_failures("none of its connections fails", *loads)
 
 
-def start_local(lab, **spec):
+def start_local(lab):
     """Returns the owner, the only other node with a backend, the addresses and loads for them."""
     lab.start()
     _, other, owner = lab.nodes
     lab.keep_backends(other, owner)
-    addresses = lab.create_load_balancer_on(owner, externalTrafficPolicy="Local", **spec)
+    addresses = lab.create_load_balancer_on(owner, externalTrafficPolicy="Local")
     return owner, other, addresses, lab.start_loads(lab.client, addresses)
 
 
@@ -166,10 +166,10 @@ def local_backend_dies(lab):
 
 @scenario("local-drain", "externalTrafficPolicy Local: both pods are drained in turn")
 def local_drain(lab):
-    # A NodePort would keep sending to its own node's pod, for which `drain` exits with 1.
-    owner, other, addresses, loads = start_local(lab, allocateLoadBalancerNodePorts=False)
+    owner, other, addresses, loads = start_local(lab)
     held = [Connection(lab.client, address, SERVICE_PORT) for address in addresses.values() for _ in range(3)]
-    lab.cluster.cli("drain", "pod", f"web-{owner.name}", "--grace=10m")
+    drained = lab.cluster.cli("drain", "pod", f"web-{owner.name}", "--grace=10m")
+    lab.expect("the drain warns of the NodePort", differs("to its NodePort" in drained.stderr, True))
     expect_served_by(lab, "new connections reach the other pod, with the client's address", loads, other)
     lab.expect("established connections continue", [line for connection in held for line in connection.problems()])
     # It exits with 1, because the last pod still gets new connections.
