@@ -15,6 +15,10 @@ use crate::client::verbs::members::warn_of_two_voters;
 use crate::client::verbs::network::removal::Leftovers;
 use crate::system::systemd::Unit;
 use clap::Args;
+use fairlead_agent::view::store;
+use fairlead_proto::model::assignment;
+use fairlead_proto::view::NodeView;
+use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -106,7 +110,7 @@ async fn leave(mut record: Record, installed: &Installed, steps: Steps, force: b
     if let Some(node) = &node
         && steps.begin(&format!("Draining node {}", node.name))
     {
-        excuse(drain(node).await)?;
+        excuse(drain(node, installed).await)?;
     }
     if crate::host_dns::is_installed() && steps.begin("Restoring the host's resolver") {
         crate::host_dns::uninstall(false).await?;
@@ -177,7 +181,10 @@ async fn examine(installed: &Installed) -> anyhow::Result<(Membership, Option<Ow
     Ok((membership, own_node))
 }
 
-async fn drain(node: &OwnIdentity) -> anyhow::Result<()> {
+async fn drain(node: &OwnIdentity, installed: &Installed) -> anyhow::Result<()> {
+    // A node may not list Services, but its agent has saved them. Without that view, it announces nothing.
+    let saved = store::read_state(&installed.agent.data_dir()).unwrap_or_default();
+    let moving_addresses = count_owned_addresses(&saved.view, &node.name);
     let revision = node.drain_node().await?.revision;
     // A stopped agent would never catch up.
     let timeout = if Unit::read(AGENT.unit)?.is_active() { DRAIN_TIMEOUT } else { DRAIN_TIMEOUT / 5 };
@@ -185,7 +192,37 @@ async fn drain(node: &OwnIdentity) -> anyhow::Result<()> {
     for laggard in progress.laggards.iter().filter(|laggard| laggard.name != node.name) {
         eprintln!("warning: {}", describe_laggard(laggard));
     }
-    // The response does not say whether addresses have moved, so assume that one has.
-    wait_for_announcements(1).await;
+    wait_for_announcements(moving_addresses).await;
     Ok(())
+}
+
+fn count_owned_addresses(view: &NodeView, node: &str) -> usize {
+    let assignments = view.services.values().flat_map(|service| assignment::from_item(&service.item()));
+    let owned = assignments.filter(|assignment| assignment.nodes.iter().any(|owner| owner == node));
+    // Services can share an address.
+    let addresses: BTreeSet<String> = owned.map(|assignment| assignment.ip).collect();
+    addresses.len()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use fairlead_proto::v1::{AddressAssignment, ServiceItem};
+    use fairlead_proto::view::{EndpointList, NamespacedName, ServiceView};
+
+    #[test]
+    fn counts_each_own_address_once() {
+        let mut view = NodeView::default();
+        for (name, ip, owner) in
+            [("a", "192.0.2.1", "n1"), ("b", "192.0.2.1", "n1"), ("c", "192.0.2.2", "n1"), ("d", "192.0.2.3", "n2")]
+        {
+            let assigned = AddressAssignment { ip: ip.into(), nodes: vec![owner.into()], ..Default::default() };
+            let annotations = [(assignment::ITEM_KEY.to_owned(), assignment::encode(&[assigned]))].into();
+            let item = ServiceItem { annotations, ..ServiceItem::default() };
+            view.services
+                .insert(NamespacedName::new("default", name), ServiceView::new(&item, EndpointList::default()));
+        }
+        assert_eq!(count_owned_addresses(&view, "n1"), 2);
+        assert_eq!(count_owned_addresses(&view, "n3"), 0);
+    }
 }
