@@ -96,13 +96,13 @@ async fn save_changes(mut latest: watch::Receiver<ZoneSettings>, mut saved: Zone
     }
 }
 
-/// Returns the file's content, or `None` if it is missing or damaged. The servers can resend it.
 /// Returns the addresses of the servers that the agent with this state directory last knew as the cluster's members.
 #[must_use]
 pub fn saved_members(state_dir: &Path) -> Vec<String> {
     read_file(state_dir).unwrap_or_default().members
 }
 
+/// Returns the file's content, or `None` if it is missing or damaged. The servers can resend it.
 fn read_file(directory: &Path) -> Option<ZoneSettings> {
     let path = directory.join(FILE);
     let bytes = match read_optional(&path) {
