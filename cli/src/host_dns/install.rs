@@ -15,10 +15,14 @@ use std::path::Path;
 use std::time::Duration;
 
 pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow::Result<()> {
-    let namespace = global.namespace.as_deref().filter(|name| !name.is_empty()).unwrap_or(DEFAULT_NAMESPACE);
-    anyhow::ensure!(is_dns1123_label(namespace), "--namespace: {namespace:?} is not a valid namespace name");
+    let named = global.namespace.clone().filter(|name| !name.is_empty());
+    if let Some(name) = &named {
+        anyhow::ensure!(is_dns1123_label(name), "--namespace: {name:?} is not a valid namespace name");
+    }
     let _lock = lock().await?;
     let mut host = inspect_host()?;
+    let earlier = Settings::installed(&host.files).map(|settings| settings.namespace);
+    let namespace = named.or(earlier).unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
     let mode = plan::select_mode(&host, args.mode)?;
     host.uses_tls = uses_tls(&host, mode).await?;
     host.leased = leased_servers(Path::new("/"));
@@ -34,7 +38,7 @@ pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow
         follows_members: cluster.is_node && !has_chosen_servers,
         allows_other_upstreams: args.allow_other_upstreams,
         domain: cluster.domain,
-        namespace: namespace.into(),
+        namespace,
         ndots: args.ndots,
     };
     let plan = plan::install(&host, mode, &settings)?;

@@ -49,7 +49,8 @@ pub enum DnsCommand {
     /// a host without an agent. Each is tested first, and must forward other names to the host's original name servers.
     /// The change is undone if it makes one of the host's look-ups worse.
     /// The servers come from --server, or else from the agent's state and configuration. --namespace selects the
-    /// namespace in which short names resolve. The last line of output says whether anything changed.
+    /// namespace in which short names resolve; without it, an earlier choice stays. The last line of output says
+    /// whether anything changed.
     Install(InstallArgs),
     /// Restore the resolver configuration that this host had before `dns install`
     ///
@@ -141,8 +142,7 @@ pub async fn install_on_node(global: &GlobalOptions, servers: Option<Vec<String>
         is_part_of_set_up: true,
         dry_run: false,
     };
-    let namespace = global.namespace.clone().or(earlier.map(|settings| settings.namespace));
-    install::install(&GlobalOptions { config: None, server, namespace, ..global.clone() }, args).await
+    install::install(&GlobalOptions { config: None, server, ..global.clone() }, args).await
 }
 
 /// Runs `dns uninstall`.

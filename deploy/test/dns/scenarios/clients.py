@@ -72,6 +72,9 @@ def musl(lab):
     # musl applies the search domains only to names with fewer dots than this.
     lab.install("--ndots=2")
     lab.expect_lookups("with --ndots=2", lab.usual_names() | {"nginx-service.default": lab.cluster_ip})
+    lab.install("--namespace=prod")
+    repeated = lab.install().stdout
+    lab.expect("a repeated install keeps the namespace", [] if "search domains: prod.svc." in repeated else [repeated])
 
 
 @scenario("nslookup-host", "nslookup and host, which skip a server without the RA flag")
