@@ -50,27 +50,14 @@ pub enum EnrollError {
 /// # Errors
 /// Returns [`EnrollError`] if the server is unreachable, does not match the token or rejects the request.
 pub async fn enroll_node(server: &str, token: &JoinToken, name: &str) -> Result<Credentials, EnrollError> {
-    let (key, certificate_request) = tls::certificate_request(&[])?;
-    enroll_node_with_key(server, token, name, key, certificate_request).await
+    enroll_node_again(server, token, name, tls::certificate_request(&[])?, None).await
 }
 
 /// Like [`enroll_node`], with a private key and its CSR from [`tls::certificate_request`]. A retry with the same pair, on
 /// any server, does not use the token again.
 ///
-/// # Errors
-/// See [`enroll_node`].
-pub async fn enroll_node_with_key(
-    server: &str,
-    token: &JoinToken,
-    name: &str,
-    key: String,
-    certificate_request: String,
-) -> Result<Credentials, EnrollError> {
-    enroll_node_again(server, token, name, (key, certificate_request), None).await
-}
-
-/// Like [`enroll_node_with_key`], for a node that may have `former` credentials. It does not get its name back from a host
-/// that has joined under it since the token was created.
+/// A node with `former` credentials does not get its name back from a host that has joined under it since the token was
+/// created.
 ///
 /// # Errors
 /// See [`enroll_node`].

@@ -9,7 +9,6 @@ use opentelemetry::Context;
 use opentelemetry::trace::{SpanContext, SpanId, TraceContextExt as _, TraceFlags, TraceId, TraceState};
 use std::sync::atomic::{AtomicBool, Ordering};
 use tonic::metadata::MetadataMap;
-use tonic::{Request, Status};
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 
@@ -78,19 +77,6 @@ pub fn inject(metadata: &mut MetadataMap) {
     }
 }
 
-/// A tonic client interceptor that calls [`inject`].
-///
-/// # Errors
-/// Never fails.
-#[allow(clippy::result_large_err, reason = "tonic's interceptor signature")]
-pub fn intercept(mut request: Request<()>) -> Result<Request<()>, Status> {
-    inject(request.metadata_mut());
-    Ok(request)
-}
-
-/// The function pointer type of [`intercept`].
-pub type Intercept = fn(Request<()>) -> Result<Request<()>, Status>;
-
 fn render(context: &SpanContext) -> String {
     let flags = context.trace_flags() & TraceFlags::SAMPLED;
     format!("00-{:032x}-{:016x}-{:02x}", context.trace_id(), context.span_id(), flags)
@@ -144,7 +130,7 @@ mod tests {
 
     #[test]
     fn sends_nothing_when_disabled() {
-        let mut request = Request::new(());
+        let mut request = tonic::Request::new(());
         inject(request.metadata_mut());
         assert!(request.metadata().is_empty() && !is_in_traced_call());
         assert_eq!(sampled_context(&Span::current()), "");

@@ -29,7 +29,7 @@ pub mod transport;
 pub use config::{Config, RunOptions, TlsConfig};
 pub use error::ServerError;
 pub use fairlead_server_machine as machine;
-pub use run::{run, run_with};
+pub use run::run_with;
 
 #[cfg(not(without_compat))]
 #[doc(hidden)]

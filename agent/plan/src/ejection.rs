@@ -113,12 +113,7 @@ pub struct EjectedEndpoint {
 
 impl Candidates {
     /// Finds the candidates of `service` on the node that `facts` describe.
-    #[must_use]
-    pub fn new(service: &ServiceView, facts: &NodeFacts) -> Self {
-        Self::default().updated(service, facts)
-    }
-
-    /// Like [`Self::new`], but costs only O(log n) per endpoint that has changed since these candidates were found.
+    /// Costs O(log n) per endpoint that has changed since these candidates were found.
     #[must_use]
     pub fn updated(&self, service: &ServiceView, facts: &NodeFacts) -> Self {
         let item = service.item();
@@ -347,7 +342,7 @@ mod tests {
     }
 
     fn plan_with(service: &ServiceView, failing: &[SocketAddr], facts: &NodeFacts) -> Vec<PortPlan> {
-        let ejected = Candidates::new(service, facts).select(failing.iter().copied().enumerate());
+        let ejected = Candidates::default().updated(service, facts).select(failing.iter().copied().enumerate());
         plan_ports(&eject(service, &ejected, facts), facts, "", Family::V4)
     }
 
@@ -402,7 +397,7 @@ mod tests {
         let endpoints: Vec<Endpoint> = service.endpoints.values().collect();
         service.endpoints.insert(&Endpoint { ready: false, ..endpoints[1].clone() });
         service.endpoints.insert(&Endpoint { weight: Some(0), ..endpoints[2].clone() });
-        assert!(Candidates::new(&service, &facts()).allow_ejection());
+        assert!(Candidates::default().updated(&service, &facts()).allow_ejection());
         for endpoint in &endpoints[3..] {
             service.endpoints.insert(&Endpoint { ready: false, terminating: true, ..endpoint.clone() });
         }
@@ -423,7 +418,7 @@ mod tests {
     fn reports_when_external_traffic_has_no_working_local_endpoint() {
         let select = |service: ServiceView, failing: &[u8]| {
             let failing = failing.iter().copied().map(address).collect();
-            let selection = Candidates::new(&service, &facts()).selection(&failing);
+            let selection = Candidates::default().updated(&service, &facts()).selection(&failing);
             (selection.fails_locally, selection.missed.len())
         };
         assert_eq!(select(service(3, 1, external_local), &[1]), (true, 1));
@@ -450,7 +445,7 @@ mod tests {
     fn annotation_turns_ejection_off() {
         let service =
             service(3, 0, |item| item.annotations = [(annotations::OUTLIER_EJECTION.into(), "false".into())].into());
-        assert!(!Candidates::new(&service, &facts()).allow_ejection());
+        assert!(!Candidates::default().updated(&service, &facts()).allow_ejection());
         assert_eq!(hosts(&plan(&service, &[1])[0].cluster), [1, 2, 3]);
     }
 

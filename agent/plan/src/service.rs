@@ -92,15 +92,6 @@ impl PortPlan {
     }
 }
 
-/// The local node's name and zone, used to select nearby endpoints.
-#[derive(Clone, Copy, Debug)]
-pub struct NodeTopology<'a> {
-    /// The node's name.
-    pub node: &'a str,
-    /// The node's zone; empty if unknown.
-    pub zone: &'a str,
-}
-
 /// Returns whether `service` has more than [`MAX_SMALL_SERVICE_ENDPOINTS`] endpoints.
 #[must_use]
 pub fn is_large(service: &ServiceView) -> bool {

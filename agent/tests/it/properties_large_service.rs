@@ -147,7 +147,7 @@ proptest! {
             }
 
             candidates = candidates.updated(service, &facts);
-            let fresh = Candidates::new(service, &facts);
+            let fresh = Candidates::default().updated(service, &facts);
             prop_assert_eq!(candidates.addresses(), fresh.addresses());
             let all_fail = || fresh.addresses().keys().copied().enumerate();
             prop_assert_eq!(candidates.select(all_fail()), fresh.select(all_fail()));

@@ -218,7 +218,7 @@ fn simulate(seed: u64) -> String {
     for number in 1..=SERVERS {
         let config = server_config(number, dir.path());
         sim.host(Host::Server(number).address(), move || {
-            let running = fairlead_server::run(config.clone(), CancellationToken::new(), None);
+            let running = fairlead_server::run_with(config.clone(), Default::default(), CancellationToken::new(), None);
             async move { running.await.map_err(Into::into) }
         });
     }

@@ -22,6 +22,15 @@ pub mod convert {
 pub mod enroll {
     pub use crate::enroll::enroll_node as node;
     pub use crate::error_chain::root_cause;
+    pub async fn enroll_node_with_key(
+        server: &str,
+        token: &crate::token::JoinToken,
+        name: &str,
+        key: String,
+        certificate_request: String,
+    ) -> Result<crate::tls::Credentials, crate::enroll::EnrollError> {
+        crate::enroll::enroll_node_again(server, token, name, (key, certificate_request), None).await
+    }
     pub async fn server(
         server: &str,
         token: &crate::token::JoinToken,
@@ -85,6 +94,11 @@ pub mod trace {
         MAX_CONTEXTS_PER_DELTA as MOST, enable as switch_on, inject as carry, is_enabled as is_on,
         is_in_traced_call as is_within, sampled_context as sampled, with_remote_parent as child,
     };
+    pub type Intercept = fn(tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status>;
+    pub fn intercept(mut request: tonic::Request<()>) -> Result<tonic::Request<()>, tonic::Status> {
+        crate::trace::inject(request.metadata_mut());
+        Ok(request)
+    }
 }
 
 pub mod view {

@@ -228,12 +228,7 @@ impl AddressPool {
     }
 
     /// Returns the address that a dynamic allocation would get, or `None` if the range is full.
-    #[must_use]
-    pub fn next(&self, seed: u64) -> Option<IpAddr> {
-        self.address(self.pool.next(seed)?)
-    }
-
-    /// Like [`Self::next`], but skips the networks that `excluded` returns for an address, each in one step.
+    /// Skips the networks that `excluded` returns for an address, each in one step.
     pub fn next_except(&self, seed: u64, mut excluded: impl FnMut(IpAddr) -> Option<IpNet>) -> Option<IpAddr> {
         let last_excluded = |candidate: u128| Some(to_number(excluded(self.address(candidate)?)?.broadcast()));
         self.address(self.pool.next_except(seed, last_excluded)?)
@@ -341,7 +336,7 @@ mod tests {
         let (base, band) = (to_number(net.trunc().addr()), address_band(size));
         let mut seen = BTreeSet::new();
         for count in 0..usable.min(600) {
-            let address = addresses.next(seed(&[cidr, &count.to_string()])).unwrap();
+            let address = addresses.next_except(seed(&[cidr, &count.to_string()]), |_| None).unwrap();
             assert!(addresses.take(address) && !addresses.take(address));
             assert!(net.contains(&address) && address != net.network(), "{address} of {cidr}");
             assert!(address.is_ipv6() || address != net.broadcast(), "{address} of {cidr}");
@@ -353,7 +348,7 @@ mod tests {
                 "{cidr}: allocation {count} got offset {offset}"
             );
         }
-        assert_eq!(addresses.next(1).is_none(), usable <= 600, "{cidr}");
+        assert_eq!(addresses.next_except(1, |_| None).is_none(), usable <= 600, "{cidr}");
         assert_eq!(addresses.allocated_count(), usable.min(600));
         for address in seen {
             assert!(addresses.release(address) && !addresses.release(address));
@@ -374,7 +369,7 @@ mod tests {
         ] {
             assert_eq!(addresses.check(address.parse().unwrap()).is_ok(), in_range, "{address}");
         }
-        assert!(AddressPool::empty().next(7).is_none());
+        assert!(AddressPool::empty().next_except(7, |_| None).is_none());
         assert!(!AddressPool::empty().clone().release("10.96.0.1".parse().unwrap()));
     }
 
@@ -383,7 +378,7 @@ mod tests {
         let mut starts = BTreeSet::new();
         let addresses = AddressPool::for_cidr("10.96.0.0/20".parse().unwrap());
         for index in 0..200 {
-            starts.insert(addresses.next(seed(&["0b4d-uid", &index.to_string()])));
+            starts.insert(addresses.next_except(seed(&["0b4d-uid", &index.to_string()]), |_| None));
         }
         assert!(starts.len() > 180, "only {} of 200 start positions are distinct", starts.len());
     }

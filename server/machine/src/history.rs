@@ -270,16 +270,8 @@ impl History {
         Ok(matching.into_iter().rev().map(|(revision, event)| event.change(revision)))
     }
 
-    /// Returns each object that changed after `revision`, as it was at that revision, or `None` for one that did not
-    /// exist then.
-    ///
-    /// # Errors
-    /// Returns [`Compacted`] if events after that revision have been evicted.
-    pub fn objects_at(&self, revision: u64) -> Result<BTreeMap<Key, Option<ObjectRef>>, Compacted> {
-        self.objects_of_kinds_at(&Kind::ALL, revision)
-    }
-
-    /// Like [`Self::objects_at`], but only for objects of `kinds`.
+    /// Returns each object of `kinds` that changed after `revision`, as it was at that revision, or `None` for one that
+    /// did not exist then.
     ///
     /// # Errors
     /// Returns [`Compacted`] if events after that revision have been evicted.
@@ -416,8 +408,11 @@ mod tests {
             |key: &Key| history.object_changes(key, 7).unwrap().map(|change| change.revision).collect::<Vec<_>>();
         assert_eq!((found(&key).first(), found(&key).len() as u64, found(&other).len()), (Some(&8), count - 7, 0));
         assert_eq!(history.object_changes(&key, 0).unwrap().count() as u64, count);
-        assert_eq!(history.objects_at(7).unwrap(), BTreeMap::from([(key.clone(), Some(object(7, 0)))]));
-        assert_eq!(history.objects_at(0).unwrap(), BTreeMap::from([(key, None)]));
+        assert_eq!(
+            history.objects_of_kinds_at(&Kind::ALL, 7).unwrap(),
+            BTreeMap::from([(key.clone(), Some(object(7, 0)))])
+        );
+        assert_eq!(history.objects_of_kinds_at(&Kind::ALL, 0).unwrap(), BTreeMap::from([(key, None)]));
     }
 
     #[test]

@@ -8,6 +8,14 @@ pub(crate) mod adapters;
 mod lease;
 mod methods;
 
+pub fn run(
+    config: crate::Config,
+    cancel: tokio_util::sync::CancellationToken,
+    started: Option<tokio::sync::oneshot::Sender<crate::raft::Consensus>>,
+) -> futures::future::BoxFuture<'static, Result<(), crate::ServerError>> {
+    crate::run_with(config, crate::RunOptions::default(), cancel, started)
+}
+
 pub mod api {
     pub mod watches {}
 
@@ -437,7 +445,27 @@ pub mod storage {
             (name, initial_cluster): (&str, &[(String, String)]),
             revision_bump: u64,
         ) -> Result<u64, crate::storage::backup::RestoreError> {
-            crate::storage::backup::restore_data_dir(backup, data_dir, name, initial_cluster, revision_bump).await
+            restore_data_dir(backup, data_dir, name, initial_cluster, revision_bump).await
+        }
+        pub async fn restore_data_dir(
+            backup: &std::path::Path,
+            data_dir: &std::path::Path,
+            name: &str,
+            initial_cluster: &[(String, String)],
+            revision_bump: u64,
+        ) -> Result<u64, crate::storage::backup::RestoreError> {
+            use crate::storage::backup::restore_data_dir_with;
+            restore_data_dir_with(backup, &Default::default(), data_dir, name, initial_cluster, revision_bump).await
+        }
+        pub fn inspect(path: &std::path::Path) -> std::io::Result<crate::storage::backup::BackupInfo> {
+            crate::storage::backup::inspect_with(path, &Default::default())
+        }
+        pub fn write(
+            writer: impl std::io::Write,
+            snapshot: &crate::machine::Snapshot,
+            position: (u64, u64),
+        ) -> std::io::Result<()> {
+            crate::storage::backup::write_with_domain(writer, snapshot, position, "")
         }
     }
 

@@ -81,18 +81,6 @@ const DRAIN_TIMEOUT_AFTER_FAILURE: Duration = Duration::from_millis(250);
 ///
 /// # Errors
 /// Returns a [`ServerError`] if start-up or a background task fails. Acknowledged writes are already on disk.
-pub fn run(
-    config: Config,
-    cancel: CancellationToken,
-    started: Option<oneshot::Sender<Consensus>>,
-) -> BoxFuture<'static, Result<(), ServerError>> {
-    run_with(config, RunOptions::default(), cancel, started)
-}
-
-/// Like [`run`], with further options.
-///
-/// # Errors
-/// As for [`run`].
 pub fn run_with(
     config: Config,
     options: RunOptions,

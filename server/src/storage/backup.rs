@@ -80,14 +80,7 @@ pub struct BackupInfo {
 }
 
 /// Writes a backup of `snapshot`. `position` is the Raft term and log index that it reflects.
-///
-/// # Errors
-/// Returns any I/O error from `writer`.
-pub fn write(writer: impl Write, snapshot: &Snapshot, position: (u64, u64)) -> io::Result<()> {
-    write_with_domain(writer, snapshot, position, "")
-}
-
-/// Like [`write()`], and records the cluster domain, which is a setting of the servers and no part of the state.
+/// The cluster `domain` is recorded too, because it is a setting of the servers and no part of the state.
 pub(crate) fn write_with_domain(
     writer: impl Write,
     snapshot: &Snapshot,
@@ -99,18 +92,10 @@ pub(crate) fn write_with_domain(
         .map(drop)
 }
 
-/// Reads and verifies a whole backup, and returns its summary.
+/// Reads and verifies a whole backup, which may be encrypted to one of `identities`, and returns its summary.
 ///
 /// # Errors
-/// Fails if the file is unreadable, corrupt or written by a newer version.
-pub fn inspect(path: &Path) -> io::Result<BackupInfo> {
-    inspect_with(path, &Identities::default())
-}
-
-/// Like [`inspect`], but also opens a backup that is encrypted to one of `identities`.
-///
-/// # Errors
-/// See [`inspect`]. Also fails if the file cannot be decrypted.
+/// Fails if the file is unreadable, corrupt or written by a newer version, or if it cannot be decrypted.
 pub fn inspect_with(path: &Path, identities: &Identities) -> io::Result<BackupInfo> {
     let Backup { snapshot, bytes, sha256, .. } = read(path, identities)?;
     let count = |kind: ObjectKind| (kind.plural().to_owned(), snapshot.state.count_of(kind));
@@ -159,7 +144,7 @@ impl SavedCluster {
         Ok(Self { cluster_domain, ..Self::new(&state, members.collect()) })
     }
 
-    /// Reads a data directory that [`restore_data_dir`] has filled. Returns `None` for any other.
+    /// Reads a data directory that [`restore_data_dir_with`] has filled. Returns `None` for any other.
     ///
     /// # Errors
     /// Fails if a file is unreadable or corrupt.
@@ -190,24 +175,10 @@ fn read(path: &Path, identities: &Identities) -> io::Result<Backup> {
 }
 
 /// Creates the data directory of member `name` from a backup. Returns the revision above which the new history
-/// starts, which is at least the backup's plus `revision_bump`.
+/// starts, which is at least the backup's plus `revision_bump`. The backup may be encrypted to one of `identities`.
 ///
 /// # Errors
 /// See [`RestoreError`]. On failure, no file is left in `data_dir`.
-pub async fn restore_data_dir(
-    backup: &Path,
-    data_dir: &Path,
-    name: &str,
-    initial_cluster: &[(String, String)],
-    revision_bump: u64,
-) -> Result<u64, RestoreError> {
-    restore_data_dir_with(backup, &Identities::default(), data_dir, name, initial_cluster, revision_bump).await
-}
-
-/// Like [`restore_data_dir`], but also opens a backup that is encrypted to one of `identities`.
-///
-/// # Errors
-/// See [`restore_data_dir`].
 pub async fn restore_data_dir_with(
     backup: &Path,
     identities: &Identities,
@@ -310,26 +281,31 @@ mod tests {
         world
     }
 
+    async fn restore(backup: &Path, data_dir: &Path, name: &str) -> Result<u64, RestoreError> {
+        let initial_cluster = [("n1".to_owned(), "127.0.0.1:1".to_owned())];
+        restore_data_dir_with(backup, &Identities::default(), data_dir, name, &initial_cluster, 10).await
+    }
+
     #[test]
     fn backup_round_trips_and_detects_any_corruption() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("backup");
         let snapshot = world().snapshot;
         let mut bytes = Vec::new();
-        write(&mut bytes, &snapshot, (3, 9)).unwrap();
+        write_with_domain(&mut bytes, &snapshot, (3, 9), "").unwrap();
         std::fs::write(&path, &bytes).unwrap();
-        let contents = inspect(&path).unwrap();
+        let contents = inspect_with(&path, &Identities::default()).unwrap();
         assert_eq!((contents.revision, contents.digest), (snapshot.state.revision(), snapshot.state.digest_hex()));
         assert_eq!(contents.objects["namespaces"], 3);
         for offset in 0..bytes.len() {
             let mut corrupted = bytes.clone();
             corrupted[offset] ^= 1;
             std::fs::write(&path, &corrupted).unwrap();
-            assert!(inspect(&path).is_err(), "byte {offset}");
+            assert!(inspect_with(&path, &Identities::default()).is_err(), "byte {offset}");
         }
         for length in 0..bytes.len() {
             std::fs::write(&path, &bytes[..length]).unwrap();
-            assert!(inspect(&path).is_err(), "truncated to {length} bytes");
+            assert!(inspect_with(&path, &Identities::default()).is_err(), "truncated to {length} bytes");
         }
     }
 
@@ -338,7 +314,7 @@ mod tests {
         use std::os::unix::fs::MetadataExt as _;
         let dir = tempfile::tempdir().unwrap();
         let backup = dir.path().join("backup");
-        write(std::fs::File::create(&backup).unwrap(), &world().snapshot, (3, 9)).unwrap();
+        write_with_domain(std::fs::File::create(&backup).unwrap(), &world().snapshot, (3, 9), "").unwrap();
         for name in ["slash", "disk/lost+found", "target", "interrupted/replacement.tmp/new/db"] {
             std::fs::create_dir_all(dir.path().join(name)).unwrap();
         }
@@ -347,10 +323,9 @@ mod tests {
             // This fails in a user namespace that maps only root, where no other owner can exist.
             let _ = std::os::unix::fs::chown(dir.path().join("disk"), Some(1), Some(1));
         }
-        let initial_cluster = [("n1".to_owned(), "127.0.0.1:1".to_owned())];
         for name in ["slash/", "absent/deeper/", "disk", "link", "interrupted/."] {
             let data = dir.path().join(name);
-            restore_data_dir(&backup, &data, "n1", &initial_cluster, 10).await.unwrap();
+            restore(&backup, &data, "n1").await.unwrap();
             let owner = |file: &str| std::fs::metadata(data.join(file)).unwrap().uid();
             assert_eq!(["db/CURRENT", "snapshot/current", "pki/cluster", "restored"].map(owner), [owner("."); 4]);
         }
@@ -361,15 +336,14 @@ mod tests {
     async fn restore_is_all_or_nothing() {
         let dir = tempfile::tempdir().unwrap();
         let (backup, data) = (dir.path().join("backup"), dir.path().join("data"));
-        let initial_cluster = [("n1".to_owned(), "127.0.0.1:1".to_owned())];
         let mut bytes = Vec::new();
-        write(&mut bytes, &world().snapshot, (3, 9)).unwrap();
+        write_with_domain(&mut bytes, &world().snapshot, (3, 9), "").unwrap();
         std::fs::write(&backup, &bytes[..bytes.len() - 1]).unwrap();
-        assert!(restore_data_dir(&backup, &data, "n1", &initial_cluster, 10).await.is_err() && !data.exists());
+        assert!(restore(&backup, &data, "n1").await.is_err() && !data.exists());
         std::fs::write(&backup, &bytes).unwrap();
-        assert!(restore_data_dir(&backup, &data, "n2", &initial_cluster, 10).await.is_err() && !data.exists());
-        restore_data_dir(&backup, &data, "n1", &initial_cluster, 10).await.unwrap();
-        let error = restore_data_dir(&backup, &data, "n1", &initial_cluster, 10).await.unwrap_err().to_string();
+        assert!(restore(&backup, &data, "n2").await.is_err() && !data.exists());
+        restore(&backup, &data, "n1").await.unwrap();
+        let error = restore(&backup, &data, "n1").await.unwrap_err().to_string();
         assert!(error.contains("not empty"), "{error}");
         assert!(!data.join("replacement.tmp").exists(), "the staging directory should be removed");
     }

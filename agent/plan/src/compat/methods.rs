@@ -35,6 +35,13 @@ impl<P: crate::plane::Plane> crate::compile::Desired<P> {
 }
 
 #[doc(hidden)]
+impl crate::ejection::Candidates {
+    pub fn new(service: &fairlead_proto::view::ServiceView, facts: &crate::NodeFacts) -> Self {
+        Self::default().updated(service, facts)
+    }
+}
+
+#[doc(hidden)]
 impl crate::flows::ReplySource {
     pub fn fits(&self, flow: &crate::flows::Flow) -> bool {
         Self::matches(self, flow)

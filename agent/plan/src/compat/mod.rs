@@ -180,7 +180,12 @@ pub mod release {
 }
 
 pub mod service {
-    pub use crate::service::NodeTopology as Place;
+    pub use self::NodeTopology as Place;
+    #[derive(Clone, Copy, Debug)]
+    pub struct NodeTopology<'a> {
+        pub node: &'a str,
+        pub zone: &'a str,
+    }
     pub fn ports(
         service: &fairlead_proto::view::ServiceView,
         facts: &crate::NodeFacts,

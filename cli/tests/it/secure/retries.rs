@@ -2,7 +2,7 @@
 
 use super::{admin_credentials, connect};
 use crate::common::{Cluster, eventually};
-use fairlead_proto::enroll::enroll_node_with_key;
+use fairlead_proto::enroll::enroll_node_again;
 use fairlead_proto::tls;
 use fairlead_proto::token::JoinToken;
 use fairlead_proto::v1::access_client::AccessClient;
@@ -113,8 +113,7 @@ fn retried_retirement_succeeds_and_retried_enrollment_spends_no_token() {
         assert_eq!(without_key.unwrap_err().code(), Code::NotFound);
 
         let token: JoinToken = cluster.ok(&["token", "create", "--single-use"], "").parse().unwrap();
-        let enroll =
-            async |(key, request): (String, String)| enroll_node_with_key(&address, &token, "a1", key, request).await;
+        let enroll = async |pair: (String, String)| enroll_node_again(&address, &token, "a1", pair, None).await;
         let pair = tls::certificate_request(&[]).unwrap();
         enroll(pair.clone()).await.unwrap();
         enroll(pair.clone()).await.unwrap();

@@ -1,10 +1,16 @@
 //! The released functions that answer one message without a server, and so without recursion.
 
 use crate::data::ZoneData;
-use crate::message::{self, ExtendedError, Origin, Question, Received, ReplyOptions, UnavailableReason};
+use crate::message::{self, ExtendedError, Origin, Question, Received, ReplyOptions};
 use crate::zone::Zone;
 use crate::{lookup, name, reverse};
 use hickory_proto::op::ResponseCode;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum UnavailableReason {
+    NoQuorum,
+    Overload,
+}
 
 #[derive(Clone, Copy, Debug)]
 pub enum View<'a> {

@@ -26,6 +26,10 @@ use hickory_server::net::xfer::Protocol;
 use hickory_server::server::Request;
 use std::net::{IpAddr, SocketAddr};
 
+#[cfg(not(without_compat))]
+#[doc(hidden)]
+pub use crate::compat::message::UnavailableReason;
+
 /// Maximum size of a UDP reply to an untrusted client in bytes, chosen to avoid IP fragmentation (DNS flag day 2020).
 pub const MAX_UDP_BYTES: u16 = 1232;
 /// Maximum size of a UDP reply to a trusted client in bytes: the largest payload of an IPv4 datagram.
@@ -94,15 +98,6 @@ pub struct Question {
     pub(crate) request: Request,
     pub(crate) query: Query,
     pub(crate) client: std::net::IpAddr,
-}
-
-/// The reason why no state is available to answer from.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum UnavailableReason {
-    /// There is no quorum, and stale answers are disabled or the local state is too old.
-    NoQuorum,
-    /// Too many queries are pending.
-    Overload,
 }
 
 /// Decodes a message and decides how to respond to it.

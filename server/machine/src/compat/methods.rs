@@ -15,6 +15,9 @@ impl crate::allocate::AddressPool {
     pub fn of_cidr(net: ipnet::IpNet) -> Self {
         Self::for_cidr(net)
     }
+    pub fn next(&self, seed: u64) -> Option<std::net::IpAddr> {
+        Self::next_except(self, seed, |_| None)
+    }
     pub fn range(&self) -> String {
         Self::cidr_string(self)
     }
@@ -105,5 +108,14 @@ impl crate::history::History {
         crate::history::Compacted,
     > {
         Self::objects_at(self, revision)
+    }
+    pub fn objects_at(
+        &self,
+        revision: u64,
+    ) -> Result<
+        std::collections::BTreeMap<fairlead_proto::model::Key, Option<fairlead_proto::model::ObjectRef>>,
+        crate::history::Compacted,
+    > {
+        Self::objects_of_kinds_at(self, &fairlead_proto::v1::Kind::ALL, revision)
     }
 }
