@@ -2,11 +2,10 @@
 
 use super::compiler::model::Model;
 use super::compiler::ruleset::Key;
-use super::render::address_type;
 use crate::kernel::keeper::Set;
 use crate::kernel::linux::wire::parse_address;
 use crate::plan::Family;
-use crate::plan::nftables::set::family_name;
+use crate::plan::nftables::set::{address_type, family_name};
 use crate::plan::service::Protocol;
 use fairlead_proto::model::policy::Direction;
 use fairlead_proto::v1::{ConnectionEnd, Denial, DenialQuery, DenialReport, PodPlacement, PolicyPod};

@@ -4,7 +4,7 @@
 //! Egress and ingress have base chains of their own, so that `accept` ends only one of the two decisions.
 
 use super::denials::DenialSet;
-use super::render::{INTERFACE_FLAG, address_type};
+use super::render::INTERFACE_FLAG;
 use super::stamps;
 use crate::kernel::keeper::{Set, Table, TableChain, match_family};
 use crate::kernel::snapshot::PROBE_PORT;
@@ -12,7 +12,7 @@ use crate::packet_path::marks::WATCHED_MARK;
 use crate::packet_path::stages::{self, Stage};
 use crate::plan::Family;
 use crate::plan::host::DNS_ADDRESS;
-use crate::plan::nftables::set::family_name;
+use crate::plan::nftables::set::{address_type, family_name};
 use crate::services::traffic::denied;
 use fairlead_proto::model::pod_network::{VXLAN_PORT, WIREGUARD_PORT};
 use fairlead_proto::model::policy::Direction;

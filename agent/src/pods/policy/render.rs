@@ -2,12 +2,12 @@
 //!
 //! Invariant: only numbers, addresses and hashes reach a rule, never a user's text.
 
-use super::compiler::AddressRange;
 use super::compiler::ruleset::{ChainId, Changes, Element, Key, Ports, Role, Rule, Ruleset, Target};
 use crate::kernel::keeper::{Set, Table, TableChain, TableChange};
 use crate::plan::Family;
-use crate::plan::nftables::set::family_name;
+use crate::plan::nftables::set::{address_type, family_name};
 use data_encoding::HEXLOWER;
+use fairlead_proto::model::pool::AddressRange;
 use std::collections::BTreeMap;
 use std::fmt::Display;
 
@@ -49,10 +49,6 @@ const SETS: [(Role, &[KeyType]); 13] = [
     (Role::Receiver, &[KeyType::BridgePorts]),
     (Role::Sender, &[KeyType::BridgePorts]),
 ];
-
-pub(super) fn address_type(family: Family) -> &'static str {
-    if family == Family::V4 { "ipv4_addr" } else { "ipv6_addr" }
-}
 
 fn set_name(role: Role, key_type: KeyType, family: Family) -> String {
     let role = format!("{role:?}").to_lowercase();

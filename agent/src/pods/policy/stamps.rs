@@ -6,12 +6,11 @@
 //! them. A node without rules cannot, so a stamp counts only from some nodes, and a probe carries no data.
 
 use super::fixed_chains::{IS_LATER_SEGMENT, Layout, POLICY_PROTOCOLS, PORT, original_port, per_family};
-use super::render::address_type;
 use crate::kernel::keeper::{Set, Table, TableChain};
 use crate::packet_path::headers::{CAUGHT_PROBE_SEQUENCE, MAX_HOPS, PROBE_HOP_LIMIT, PROBE_WINDOW, STAMP_HOP_LIMIT};
 use crate::packet_path::marks::WATCHED_MARK;
 use crate::plan::Family;
-use crate::plan::nftables::set::family_name;
+use crate::plan::nftables::set::{address_type, family_name};
 
 const USUAL_HOP_LIMIT: u8 = 64;
 /// The kinds of the TCP options for Fast Open, with which a SYN's data would reach the program.

@@ -20,6 +20,7 @@ use crate::failover_timers::ejection::UNANSWERED_TIMEOUT;
 use crate::kernel::keeper::{Set, Table, TableChain, match_service_flow};
 use crate::packet_path::headers::PROBE_WINDOW;
 use crate::plan::Family;
+use crate::plan::nftables::set::address_type;
 use crate::plan::nftables::set::family_name;
 use std::time::Duration;
 
@@ -66,7 +67,7 @@ pub(super) fn select_forwarded() -> String {
 
 /// Adds the sets and chains. `count_reply` is the counters' rule for an answer that leaves.
 pub(super) fn add_to(table: &mut Table, family: Family, is_ipvs: bool, count_reply: Option<String>) {
-    let address_type = if family == Family::V4 { "ipv4_addr" } else { "ipv6_addr" };
+    let address_type = address_type(family);
     let declare = |TimedSet { name, timeout }| {
         let milliseconds = timeout.as_millis();
         let key = format!("type {address_type} . inet_service;");

@@ -6,7 +6,7 @@ use super::tally::{Counter, Counts, Flow, Stage, TIMEOUT, Tally};
 use crate::kernel::catalog::POLICY_TABLE;
 use crate::kernel::keeper::{Set, Table, TableChain, TableFamily, TableId, TableReader, match_service_flow};
 use crate::plan::Family;
-use crate::plan::nftables::set::family_name;
+use crate::plan::nftables::set::{address_type, family_name};
 use ipnet::IpNet;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::time::Instant;
@@ -25,7 +25,7 @@ pub(crate) fn add_to(table: &mut Table) {
     let mut rules = Vec::new();
     for family in Family::ALL {
         let ip = family_name(family);
-        let address = if family == Family::V4 { "ipv4_addr" } else { "ipv6_addr" };
+        let address = address_type(family);
         let mut declare = |name: &str, last_field: &str, seconds: u64| {
             let key = format!("type {address} . {address} . inet_service . {last_field};");
             let expiry = format!("flags dynamic,timeout; timeout {seconds}s; gc-interval 15s;");

@@ -19,7 +19,7 @@ use crate::packet_path::stages;
 use crate::plan::Family;
 use crate::plan::flows::Frontend;
 use crate::plan::host::{ADMITTED_FLOW_MARK, DNS_ADDRESS};
-use crate::plan::nftables::set::family_name;
+use crate::plan::nftables::set::{address_type, family_name};
 use crate::plan::service::Protocol;
 use ipnet::IpNet;
 use std::collections::BTreeSet;
@@ -127,7 +127,7 @@ struct Planner {
 
 impl Planner {
     fn sets(&self, scope: &Scope) -> Vec<Set> {
-        let address = if self.family == Family::V4 { "ipv4_addr" } else { "ipv6_addr" };
+        let address = address_type(self.family);
         let declare = |set: CounterSet| {
             let last_fields =
                 if set.protocol.is_some() { format!("{address} . inet_service") } else { "inet_proto".into() };

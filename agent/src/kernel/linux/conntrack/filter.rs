@@ -1,12 +1,12 @@
 //! Encodes the filter of a conntrack dump. Pure.
 
 use super::table::{
-    DESTINATION_PORT, PROTOCOL_NUMBER, SOURCE_PORT, TUPLE_IP, TUPLE_ORIGINAL, TUPLE_PROTOCOL, TUPLE_REPLY,
-    protocol_number, put_ip,
+    DESTINATION_PORT, PROTOCOL_NUMBER, SOURCE_PORT, TUPLE_IP, TUPLE_ORIGINAL, TUPLE_PROTOCOL, TUPLE_REPLY, put_ip,
 };
 use crate::kernel::linux::wire::{put_attribute, put_nested};
 use crate::plan::Family;
 use crate::plan::flows::{FlowSelector, ReplySource};
+use crate::plan::nftables::set::protocol_number;
 use crate::plan::service::Protocol;
 use std::net::{IpAddr, SocketAddr};
 

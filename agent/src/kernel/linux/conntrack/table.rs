@@ -16,6 +16,7 @@ use crate::kernel::linux::wire::{
 use crate::plan::Family;
 use crate::plan::flows::Flow;
 use crate::plan::host::{ADMITTED_FLOW_MARK, SERVICE_FLOW_MARK};
+use crate::plan::nftables::set::protocol_number;
 use crate::plan::service::Protocol;
 use netlink_sys::{Socket, SocketAddr as NetlinkAddress, protocols::NETLINK_NETFILTER};
 use nix::errno::Errno;
@@ -387,11 +388,6 @@ fn address_kind(family: Family, is_source: bool) -> u16 {
         (Family::V6, true) => 3,
         (Family::V6, false) => 4,
     }
-}
-
-/// Returns the IANA protocol number.
-pub(super) fn protocol_number(protocol: Protocol) -> u8 {
-    crate::plan::nftables::set::protocol_number(protocol)
 }
 
 fn parse_protocol(value: &[u8]) -> Option<Protocol> {

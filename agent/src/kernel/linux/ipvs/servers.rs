@@ -11,6 +11,7 @@ use crate::kernel::linux::wire::{
 use crate::plan::Family;
 use crate::plan::ipvs::server::{CONFIGURABLE_FLAGS, NOT_MASQUERADED};
 use crate::plan::ipvs::{Op, SchedulerConfig, VirtualServer, VirtualServerId};
+use crate::plan::nftables::set::protocol_number;
 use crate::plan::service::Protocol;
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
@@ -255,15 +256,6 @@ fn parse_ip(bytes: &[u8], family: Family) -> Option<IpAddr> {
         Family::V4 => IpAddr::from(<[u8; 4]>::try_from(bytes.get(..4)?).ok()?),
         Family::V6 => IpAddr::from(<[u8; 16]>::try_from(bytes.get(..16)?).ok()?),
     })
-}
-
-/// Returns the IANA number of `protocol`.
-pub(super) fn protocol_number(protocol: Protocol) -> u8 {
-    match protocol {
-        Protocol::Tcp => 6,
-        Protocol::Udp => 17,
-        Protocol::Sctp => 132,
-    }
 }
 
 /// Returns the protocol with the given IANA number.

@@ -1,6 +1,6 @@
 //! Creates, updates, lists and destroys ipsets over nfnetlink (linux/netfilter/ipset/ip_set.h).
 
-use crate::kernel::linux::ipvs::servers::{protocol_from_number, protocol_number};
+use crate::kernel::linux::ipvs::servers::protocol_from_number;
 use crate::kernel::linux::wire::{
     CREATE, EXCLUSIVE, NetlinkSocket, Request, attributes, find_attribute, parse_string, put_attribute, put_nested,
     put_string,
@@ -8,6 +8,7 @@ use crate::kernel::linux::wire::{
 use crate::plan::Family;
 use crate::plan::ipvs::set::PREFIX;
 use crate::plan::ipvs::{Element, Op, Set};
+use crate::plan::nftables::set::protocol_number;
 use ipnet::IpNet;
 use nix::errno::Errno;
 use std::collections::BTreeMap;

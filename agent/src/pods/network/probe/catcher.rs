@@ -10,7 +10,7 @@ use crate::kernel::linux::wire::parse_address;
 use crate::packet_path::headers::{CAUGHT_PROBE_SEQUENCE, PROBE_WINDOW};
 use crate::packet_path::stages;
 use crate::plan::Family;
-use crate::plan::nftables::set::family_name;
+use crate::plan::nftables::set::{address_type, family_name};
 use std::io;
 use std::net::IpAddr;
 
@@ -27,7 +27,7 @@ pub(super) struct Caught {
 
 pub(in crate::pods::network) fn table(family: Family) -> Table {
     let ip = family_name(family);
-    let address = if family == Family::V4 { "ipv4_addr" } else { "ipv6_addr" };
+    let address = address_type(family);
     let key = format!("{ip} saddr . {ip} daddr . tcp sport");
     let key_type = format!("type {address} . {address} . inet_service;");
     let set = Set::dynamic(SET, &format!("{key_type} size 256; flags dynamic,timeout; timeout 3s;"));

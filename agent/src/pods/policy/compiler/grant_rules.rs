@@ -3,9 +3,10 @@
 use super::blocks;
 use super::grants::Grant;
 use super::model::{Model, sources_of_node};
-use super::ranges::{self, AddressRange};
+use super::ranges;
 use super::ruleset::{ChainId, Key, Rule};
 use fairlead_proto::model::policy::{self, Direction};
+use fairlead_proto::model::pool::AddressRange;
 use fairlead_proto::v1::PodPlacement;
 use fairlead_proto::view::NamespacedName;
 use ipnet::IpNet;
@@ -93,7 +94,7 @@ impl Allowed {
         for pod in model.pods.values().filter(|pod| !model.is_local(pod) && rule.names_pod(pod, &model.namespaces)) {
             if pod.placement() == PodPlacement::OnNode {
                 nodes.insert(&pod.node);
-                self.sources.extend(model.own_addresses(pod).map(AddressRange::from));
+                self.sources.extend(model.own_addresses(pod).map(|ip| AddressRange { first: ip, last: ip }));
             } else {
                 has_outside_peer |= model.own_addresses(pod).next().is_some();
             }
@@ -112,7 +113,7 @@ impl Allowed {
         for client in self.clients {
             match client {
                 Key::User(user) => users.push(user),
-                Key::Address(address) => self.sources.push(address.into()),
+                Key::Address(address) => self.sources.push(AddressRange { first: address, last: address }),
                 _ => {}
             }
         }

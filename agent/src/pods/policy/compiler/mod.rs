@@ -12,8 +12,6 @@ pub(super) mod ruleset;
 #[cfg(test)]
 mod tests;
 
-pub(super) use ranges::AddressRange;
-
 use fairlead_proto::model::policy::{self, Direction, Policy};
 use fairlead_proto::v1::{PodPlacement, PolicyMode, PolicyNamespace, PolicyNode, PolicyPod};
 use fairlead_proto::view::NamespacedName;

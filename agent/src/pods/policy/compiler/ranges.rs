@@ -1,35 +1,9 @@
 //! Turns `ipBlock` peers into ranges of addresses that do not overlap, which nftables requires. Pure.
 
 use fairlead_proto::model::policy::Block;
+use fairlead_proto::model::pool::AddressRange;
 use ipnet::IpNet;
-use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-
-/// Consecutive addresses of one family, including both ends.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(in crate::pods::policy) struct AddressRange {
-    pub first: IpAddr,
-    pub last: IpAddr,
-}
-
-impl From<IpAddr> for AddressRange {
-    fn from(address: IpAddr) -> Self {
-        Self { first: address, last: address }
-    }
-}
-
-impl From<IpNet> for AddressRange {
-    fn from(network: IpNet) -> Self {
-        Self { first: network.network(), last: network.broadcast() }
-    }
-}
-
-impl fmt::Display for AddressRange {
-    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Self { first, last } = self;
-        if first == last { write!(formatter, "{first}") } else { write!(formatter, "{first}-{last}") }
-    }
-}
 
 /// Returns the parts of a block that its exceptions leave.
 pub(super) fn of_block(block: &Block) -> Vec<AddressRange> {
@@ -45,7 +19,7 @@ pub(super) fn complement(holes: &[IpNet]) -> Vec<AddressRange> {
 /// Returns the parts of `range` that `holes` leave.
 pub(super) fn subtract(range: AddressRange, holes: &[IpNet]) -> Vec<AddressRange> {
     let holes = holes.iter().copied().map(AddressRange::from);
-    let overlapping = holes.filter(|hole| hole.first <= range.last && range.first <= hole.last);
+    let overlapping = holes.filter(|hole| hole.overlaps(&range));
     let mut ranges = Vec::new();
     let mut start = Some(range.first);
     for hole in merge(overlapping.collect()) {

@@ -3,8 +3,8 @@
 //! A chain is named after a hash, so pods with the same policies share their chains. It exists for as long as an
 //! element or another chain leads to it.
 
-use super::ranges::AddressRange;
 use crate::plan::service::Protocol;
+use fairlead_proto::model::pool::AddressRange;
 use ipnet::IpNet;
 use sha2::{Digest as _, Sha256};
 use std::collections::{BTreeMap, BTreeSet};

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::plan::service::Protocol;
+use fairlead_proto::model::pool::AddressRange;
 use fairlead_proto::v1::{PolicyPort, PolicySource};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom as _;
