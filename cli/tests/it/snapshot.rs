@@ -61,6 +61,7 @@ fn restored_cluster_continues_from_backup() {
         serde_json::from_str(&old.ok(&["snapshot", "status", path, "-o", "json"], "")).unwrap();
     let saved_at = contents["revision"].as_u64().unwrap();
     assert_eq!(contents["objects"]["services"], 3);
+    assert_eq!(contents["clusterDomain"], "cluster.local");
     old.ok(&["apply", "-f", "-"], &service("later"));
     let latest_revision = old.status()["revision"].as_u64().unwrap();
     assert!(saved_at > 0 && saved_at < latest_revision);

@@ -104,10 +104,11 @@ pub async fn run(global: &GlobalOptions, verb: SnapshotVerb) -> Result<(), Failu
     match verb {
         SnapshotVerb::Save(args) => save(global, &args).await,
         SnapshotVerb::Status { file, identity, output } => {
-            let contents = verify_snapshot(&file, &identity.load()?)?;
+            let identities = identity.load()?;
+            let contents = verify_snapshot(&file, &identities)?;
             match output.as_deref() {
                 None => print(&render_summary(&contents)),
-                Some("json") => print(&format!("{:#}\n", to_json(&contents))),
+                Some("json") => print(&format!("{:#}\n", to_json(&contents, saved_domain(&file, &identities)))),
                 Some(other) => {
                     Err(Failure::local(format!("unsupported output format {other:?}; only json is supported")))
                 }
@@ -220,9 +221,15 @@ fn render_summary(Summary { contents, is_encrypted }: &Summary) -> String {
     )
 }
 
-fn to_json(Summary { contents, is_encrypted }: &Summary) -> serde_json::Value {
+/// Returns the cluster domain of a backup. Those from before version 0.5.0 have none.
+fn saved_domain(path: &Path, identities: &Identities) -> Option<String> {
+    backup::SavedCluster::from_backup(path, identities).ok()?.cluster_domain
+}
+
+fn to_json(Summary { contents, is_encrypted }: &Summary, cluster_domain: Option<String>) -> serde_json::Value {
     json!({
         "clusterId": contents.cluster_id,
+        "clusterDomain": cluster_domain,
         "revision": contents.revision,
         "machineVersion": contents.machine_version,
         "objects": contents.objects,
@@ -251,8 +258,7 @@ async fn restore(args: &RestoreArgs) -> Result<(), Failure> {
     )
     .await;
     let revision = restored.map_err(|error| Failure::local(error.to_string()))?;
-    let saved = backup::SavedCluster::from_backup(&args.file, &identities).ok();
-    if let Some(domain) = saved.and_then(|saved| saved.cluster_domain).filter(|domain| domain != "cluster.local") {
+    if let Some(domain) = saved_domain(&args.file, &identities).filter(|domain| domain != "cluster.local") {
         eprintln!("Warning: start the servers with --cluster-domain {domain}, which this cluster had");
     }
     print(&format!(
