@@ -218,6 +218,7 @@ phase_backup() {
     on "$one" 'systemctl kill -s KILL fairlead-server fairlead-agent 2> /dev/null; systemctl stop fairlead-server fairlead-agent 2> /dev/null; rm -rf /var/lib/fairlead/* /etc/fairlead/admin.yaml'
   done
   refused "limit excludes" play restore -e "fairlead_backup=$file" --limit flh1
+  refused "has the cluster domain cluster.local" play restore -e "fairlead_backup=$file" -e server_cluster_domain=other.test
   on flh1 'mkdir /var/lib/fairlead/server.restored && touch /var/lib/fairlead/server.restored/of-another-snapshot'
   play restore -e "fairlead_backup=$file" || fail "restore fails"
   state | diff "$run/state" - || fail "the state is not what was saved"
@@ -233,6 +234,8 @@ phase_rotate() {
   play rotate_certs -e fairlead_retire=true || fail "rotate_certs fails"
   [ "$(fl cert status | grep -c ' CA ')" = 2 ] || fail "an old authority is still trusted"
   ! on flh1 fairlead --config /run/admin.old --server "$(servers)" auth whoami > /dev/null 2>&1 || fail "a certificate of an old authority is still good"
+  on flh1 cp /run/admin.old /etc/fairlead/admin.yaml
+  play check || fail "a playbook does not replace its refused certificate"
   fl check > /dev/null || fail "the cluster is not well"
   load_held "authorities of generation $(fl cert status | awk '/ CA / {print $3}' | sort -u | xargs), old ones trusted no longer"
 }

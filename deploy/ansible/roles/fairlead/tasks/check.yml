@@ -3,6 +3,9 @@
 - name: Connect to the servers
   ansible.builtin.ping:
 
+- name: Renew the administrator's configuration
+  ansible.builtin.include_tasks: renew_admin.yml
+
 - name: Check cluster health
   ansible.builtin.command:
     argv: "{{ fairlead_cli + (['check'] if fairlead_agent_names else ['status']) }}"

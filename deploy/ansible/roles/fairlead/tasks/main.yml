@@ -49,3 +49,7 @@
     that: fairlead_file != '' or fairlead_host.installed != ''
     fail_msg: "Set fairlead_file to the path of the Debian package or binary on the Ansible control node"
     quiet: true
+
+- name: Renew the administrator's configuration
+  ansible.builtin.include_tasks: renew_admin.yml
+  when: fairlead_host.server.active

@@ -155,6 +155,9 @@
     - /run/fairlead-join
     - /usr/lib/sysusers.d/fairlead.conf
     - /usr/lib/tmpfiles.d/fairlead.conf
+    - /etc/default/fairlead-server
+    - /etc/default/fairlead-agent
+    - /etc/default/fairlead-address-hook
     - /etc/modules-load.d/fairlead.conf
     - /etc/sysctl.d/90-fairlead.conf
     - /etc/fairlead

@@ -2,6 +2,7 @@
 fairlead_staging: /var/cache/fairlead
 fairlead_staged: "{{ fairlead_staging ~ '/fairlead' ~ ('.deb' if fairlead_file.endswith('.deb') else '') }}"
 fairlead_admin: /etc/fairlead/admin.yaml
+fairlead_server_admin: /var/lib/fairlead/server/admin.yaml
 fairlead_server_names: "{{ groups['servers'] | default([]) | reject('equalto', fairlead_without) | list }}"
 fairlead_agent_names: "{{ groups['agents'] | default([]) | reject('equalto', fairlead_without) | list }}"
 # By name: what hosts say of themselves, else Ansible's own address of them.

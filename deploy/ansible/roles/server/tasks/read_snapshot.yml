@@ -17,6 +17,7 @@
         argv: >-
           {{ ['/usr/bin/fairlead', 'snapshot'] + server_snapshot_arguments
              + (['--identity', '/run/fairlead-restore.identity'] if fairlead_backup_identity else []) }}
+      register: server_snapshot_read
       changed_when: server_snapshot_arguments | first == 'restore'
   always:
     - name: Remove the identity file

@@ -16,4 +16,14 @@
 - name: Verify the snapshot
   ansible.builtin.include_tasks: read_snapshot.yml
   vars:
-    server_snapshot_arguments: [status, /etc/fairlead/restore.snapshot]
+    server_snapshot_arguments: [status, /etc/fairlead/restore.snapshot, --output, json]
+
+- name: Check that the snapshot has this cluster domain
+  ansible.builtin.assert:
+    that: server_saved_domain in ['', server_cluster_domain]
+    fail_msg: The backup has the cluster domain {{ server_saved_domain }}. Set server_cluster_domain to it
+    quiet: true
+  vars:
+    # Backups from before 0.5.0 have none.
+    server_saved_domain: "{{ (server_snapshot_read.stdout | from_json).clusterDomain | default('', true) }}"
+  when: not ansible_check_mode
