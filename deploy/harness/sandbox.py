@@ -11,7 +11,7 @@ from pathlib import Path
 
 from deploy.harness import namespaces
 from deploy.harness.namespaces import WORK
-from deploy.harness.system import MS_BIND, MS_REC, MS_SHARED, mount
+from deploy.harness.system import DEPLOY, MS_BIND, MS_REC, MS_SHARED, mount
 
 BINARY = WORK / "bin/fairlead"
 HOME = WORK / "home"
@@ -41,7 +41,8 @@ def start(body: Callable[[], None], binary: Path, tools: Path | None, seconds: f
 
 def _mount_private_files(binary: Path, tools: Path | None) -> None:
     # These are opened first because the mounts below may cover their paths.
-    kept = {path: os.open(path, os.O_PATH) for path in (binary, tools, "/sys/fs/cgroup") if path}
+    checkout = DEPLOY.parent
+    kept = {path: os.open(path, os.O_PATH) for path in (binary, tools, checkout, "/sys/fs/cgroup") if path}
 
     def bind(path: str | Path, target: str | Path) -> None:
         mount(f"/proc/self/fd/{kept[path]}", target, flags=MS_BIND | MS_REC)
@@ -64,6 +65,10 @@ def _mount_private_files(binary: Path, tools: Path | None) -> None:
     bind("/sys/fs/cgroup", "/sys/fs/cgroup")
     for directory in ("/var/lib", "/var/log", "/var/tmp", "/dev/shm"):
         mount("tmpfs", directory, "tmpfs")
+    # The case runs programs of the checkout, which may have been in one of those.
+    if not DEPLOY.exists():
+        checkout.mkdir(parents=True, exist_ok=True)
+        bind(checkout, checkout)
     # The binary's libraries may be in the last three.
     for directory in ("/etc", "/opt", "/tmp", "/var/cache"):
         upper, work = (WORK / "overlay" / directory.strip("/") / name for name in ("upper", "work"))
