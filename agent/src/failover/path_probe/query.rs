@@ -241,7 +241,6 @@ impl Tester {
     async fn run(self, permits: Rc<Semaphore>, is_suspect: bool) -> Finding {
         // The semaphore is never closed, so this is always a permit.
         let _permit = permits.acquire().await;
-        let mut may_serve_clients = false;
         if !is_suspect {
             let (dry, real, endpoints, clients) =
                 futures::join!(self.passes_dry(), self.passes_real(), self.endpoints_accept(), self.clients_pass());
@@ -249,10 +248,10 @@ impl Tester {
             if dry && real && endpoints && (clients || self.plan.keeps_source) {
                 return Finding::Passed;
             }
-            may_serve_clients = self.plan.keeps_source && dry && clients;
         }
         let count = self.plan.backends.burst_size();
-        let tested = self.prober.test(&self.key, &self.plan, count, FRESH, ProbeKind::LikeClient).await;
+        let thorough = self.prober.test(&self.key, &self.plan, count, FRESH, ProbeKind::LikeClient);
+        let (tested, may_serve_clients) = futures::join!(thorough, self.may_admit_only_clients());
         match tested.finding {
             Some(Finding::Failed(fault)) if may_serve_clients && fault.verdict == Verdict::EndpointsUnreachable => {
                 Finding::NotTested("the endpoints do not answer other nodes, and may admit only clients".to_owned())
@@ -260,6 +259,12 @@ impl Tester {
             Some(finding) => finding,
             None => Finding::NotTested("the Service changed during the test".to_owned()),
         }
+    }
+
+    /// Returns whether endpoints that do not answer this node may still serve their clients. That the Service is suspect
+    /// says nothing about it, because an earlier query's probes have met the same allow-list.
+    async fn may_admit_only_clients(&self) -> bool {
+        self.plan.keeps_source && self.passes_dry().await && self.clients_pass().await
     }
 
     async fn passes_dry(&self) -> bool {
