@@ -131,10 +131,17 @@ fn validate_command<'a>(user: &str, command: &'a [String]) -> Result<&'a str, St
         return Err("exec probes don't run as root: set User= in the unit, or `user` in the workload".to_owned());
     }
     match command.first() {
-        Some(program) if program.starts_with('/') => Ok(program),
-        Some(program) => Err(format!("exec probe program {program:?} must be an absolute path")),
+        Some(program) if program.starts_with('/') || is_program_name(program) => Ok(program),
+        Some(program) => Err(format!("exec probe program {program:?} must be a plain name or an absolute path")),
         None => Err("exec probe has no command".to_owned()),
     }
+}
+
+/// Returns whether systemd can look `program` up in its search path.
+fn is_program_name(program: &str) -> bool {
+    // In a unit, a leading `+` or `!` would make the command run as root.
+    let has_no_prefix = program.starts_with(|first: char| first.is_ascii_alphanumeric());
+    has_no_prefix && !program.contains('/')
 }
 
 fn unit_properties<'a>(program: &'a str, user: &'a str, command: &'a [String], timeout: Duration) -> Properties<'a> {
@@ -192,7 +199,10 @@ mod tests {
         for user in ["", "root", "0", "00"] {
             assert!(validate_command(user, &command("/bin/true")).unwrap_err().contains("don't run as root"), "{user}");
         }
-        assert!(validate_command("www", &command("true")).unwrap_err().contains("absolute path"));
+        assert_eq!(validate_command("www", &command("pg_isready")), Ok("pg_isready"));
+        for program in ["", ".", "./check", "bin/check", "+true", "!true", "-true", " true"] {
+            assert!(validate_command("www", &command(program)).unwrap_err().contains("absolute path"), "{program}");
+        }
         assert!(validate_command("www", &[]).unwrap_err().contains("has no command"));
     }
 }
