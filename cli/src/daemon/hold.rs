@@ -30,7 +30,7 @@ pub(super) struct HoldArgs {
     /// Wait for the pods to be ready on all nodes, instead of waiting for them to drain
     #[arg(long)]
     start: bool,
-    /// Maximum time for each wait, such as 20s or 1m
+    /// Maximum time for each wait, such as 20s or 1m; more than 10m counts as 10m
     #[arg(long, default_value = "20s", value_parser = duration::parse)]
     timeout: Duration,
     /// Extra time for requests in flight to finish after the pods are drained
