@@ -51,8 +51,8 @@ pub struct ListenPort {
     pub flag: &'static str,
     /// The port and protocol, such as `53/udp`.
     pub port: String,
-    /// The result of binding the port.
-    pub bind_result: CheckResult,
+    /// The result of binding the port, or `None` if this user may not try.
+    pub bind_result: Option<CheckResult>,
 }
 
 /// Bounds on how far the local clock is ahead of a server's. Negative values mean that it is behind.
@@ -394,8 +394,9 @@ fn check_ephemeral_ports(host: &HostFacts) -> Option<Finding> {
 fn check_port(port: &ListenPort) -> Finding {
     let ListenPort { flag, port, bind_result } = port;
     match bind_result {
-        Ok(()) => Finding::ok(format!("{port} is free ({flag})")),
-        Err(error) => {
+        None => Finding::note(format!("{port} cannot be tested without root or CAP_NET_BIND_SERVICE ({flag})")),
+        Some(Ok(())) => Finding::ok(format!("{port} is free ({flag})")),
+        Some(Err(error)) => {
             let number = port.split('/').next().unwrap_or_default();
             let hint = format!(
                 "find the process that uses it with `ss -lntup 'sport = :{number}'`, or choose another port with \
@@ -441,7 +442,7 @@ mod tests {
             sysctls: settings.into_iter().map(|(name, value)| (name, value.to_owned())).collect(),
             bridges: Vec::new(),
             cpus: 4,
-            ports: vec![ListenPort { flag: "--listen-grpc", port: "7400/tcp".into(), bind_result: Ok(()) }],
+            ports: vec![ListenPort { flag: "--listen-grpc", port: "7400/tcp".into(), bind_result: Some(Ok(())) }],
             clock_synchronized: Some(true),
             skews: Ok(vec![ClockSkew { server: "n1".into(), low_ms: -3, high_ms: 4 }]),
             disk: DiskFacts {
@@ -458,6 +459,13 @@ mod tests {
         let mut host = healthy_host();
         change(&mut host);
         evaluate(&host).into_iter().flat_map(|section| section.findings).collect()
+    }
+
+    #[test]
+    fn port_that_needs_privileges_is_only_noted() {
+        let results = findings_with(|host| host.ports[0].bind_result = None);
+        let finding = results.iter().find(|finding| finding.text.starts_with("7400/tcp")).unwrap();
+        assert!(finding.level == Level::Note && finding.text.contains("cannot be tested"), "{finding:?}");
     }
 
     #[test]
@@ -538,7 +546,7 @@ mod tests {
                 "ip_local_reserved_ports=30000-32767",
             ),
             (
-                |host| host.ports[0].bind_result = Err("address in use".into()),
+                |host| host.ports[0].bind_result = Some(Err("address in use".into())),
                 Level::Wrong,
                 "cannot listen on 7400/tcp: address in use",
                 "--listen-grpc",

@@ -162,12 +162,13 @@ fn try_bind((flag, port, is_tcp): &(&'static str, u16, bool)) -> ListenPort {
         true => ("tcp", TcpListener::bind(address).map(drop)),
         false => ("udp", UdpSocket::bind(address).map(drop)),
     };
-    let describe_error = |error: io::Error| match error.kind() {
-        io::ErrorKind::AddrInUse => "another process is using it".to_owned(),
-        io::ErrorKind::PermissionDenied => "binding it requires root or CAP_NET_BIND_SERVICE".to_owned(),
-        _ => error.to_string(),
+    let bind_result = match result {
+        Ok(()) => Some(Ok(())),
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => None,
+        Err(error) if error.kind() == io::ErrorKind::AddrInUse => Some(Err("another process is using it".to_owned())),
+        Err(error) => Some(Err(error.to_string())),
     };
-    ListenPort { flag, port: format!("{port}/{protocol}"), bind_result: result.map_err(describe_error) }
+    ListenPort { flag, port: format!("{port}/{protocol}"), bind_result }
 }
 
 /// Returns whether systemd-timesyncd, chrony or `timedatectl` reports a synchronized clock, or `None` if none of them
@@ -264,10 +265,10 @@ mod tests {
         let result = try_bind(&("--listen-grpc", number, true));
         assert_eq!(
             (result.port, result.bind_result),
-            (format!("{number}/tcp"), Err("another process is using it".into()))
+            (format!("{number}/tcp"), Some(Err("another process is using it".into())))
         );
         drop(listener);
-        assert_eq!(try_bind(&("--listen-grpc", number, true)).bind_result, Ok(()));
+        assert_eq!(try_bind(&("--listen-grpc", number, true)).bind_result, Some(Ok(())));
     }
 
     #[test]
