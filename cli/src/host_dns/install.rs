@@ -21,8 +21,12 @@ pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow
     }
     let _lock = lock().await?;
     let mut host = inspect_host()?;
-    let earlier = Settings::installed(&host.files).map(|settings| settings.namespace);
-    let namespace = named.or(earlier).unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
+    let earlier = Settings::installed(&host.files);
+    if let Some(earlier) = &earlier {
+        warn_about_dropped_flags(earlier, &args);
+    }
+    let earlier_namespace = earlier.map(|settings| settings.namespace);
+    let namespace = named.or(earlier_namespace).unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
     let mode = plan::select_mode(&host, args.mode)?;
     host.uses_tls = uses_tls(&host, mode).await?;
     host.leased = leased_servers(Path::new("/"));
@@ -79,6 +83,18 @@ pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow
     }
     summarize(&plan.steps, "configured", false);
     Ok(())
+}
+
+/// Names the flags of the `earlier` command that this one lacks. They are not kept, because leaving one out is the only
+/// way to withdraw it.
+fn warn_about_dropped_flags(earlier: &Settings, args: &InstallArgs) {
+    let warn_about = |flag: &str| warn(&format!("the earlier {flag} no longer applies; pass it again to keep it"));
+    if let (Some(ndots), None) = (earlier.ndots, args.ndots) {
+        warn_about(&format!("--ndots {ndots}"));
+    }
+    if earlier.allows_other_upstreams && !args.allow_other_upstreams {
+        warn_about("--allow-other-upstreams");
+    }
 }
 
 /// Returns whether systemd-resolved encrypts names that it would also send to Fairlead.

@@ -72,7 +72,8 @@ def musl(lab):
     # musl applies the search domains only to names with fewer dots than this.
     lab.install("--ndots=2")
     lab.expect_lookups("with --ndots=2", lab.usual_names() | {"nginx-service.default": lab.cluster_ip})
-    lab.install("--namespace=prod")
+    warnings = lab.install("--namespace=prod").stderr
+    lab.expect("an install without --ndots warns", [] if "earlier --ndots 2 no longer" in warnings else [warnings])
     repeated = lab.install().stdout
     lab.expect("a repeated install keeps the namespace", [] if "search domains: prod.svc." in repeated else [repeated])
 
