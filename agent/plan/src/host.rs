@@ -3,11 +3,9 @@
 
 use crate::Family;
 use crate::published::PublishedPorts;
-use crate::topology::Topology;
 use ipnet::IpNet;
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
-use std::sync::Arc;
 
 pub use crate::packet_path::marks::{ADMITTED_FLOW_MARK, OWN_FLOW_MARK, SERVICE_FLOW_MARK};
 
@@ -55,23 +53,6 @@ impl HostFacts {
     pub fn conflicts_with(&self, cluster_ip: IpAddr, serves_dns: bool) -> bool {
         self.protected.iter().any(|net| net.contains(&cluster_ip))
             || (!serves_dns && self.resolvers.contains(&cluster_ip))
-    }
-
-    /// Returns the networks that the host connects to the rest of the cluster.
-    #[must_use]
-    pub fn topology(&self) -> &Topology {
-        &self.published.topology
-    }
-
-    /// Replaces the published ports, and nothing else.
-    pub fn set_published(&mut self, mut ports: PublishedPorts) {
-        ports.topology = self.published.topology.clone();
-        self.published = ports;
-    }
-
-    /// Replaces the topology.
-    pub fn set_topology(&mut self, topology: Topology) {
-        self.published.topology = Arc::new(topology);
     }
 
     /// Returns the transit guard of `family`, if it needs one.

@@ -10,6 +10,9 @@ pub mod closing;
 mod compat;
 pub mod ejection;
 mod eligibility;
+// Unlike the rest of `compat`, every build needs this.
+#[path = "compat/extensions.rs"]
+mod extensions;
 mod facts;
 mod family;
 mod first_choice;

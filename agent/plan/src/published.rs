@@ -4,8 +4,8 @@
 //! bypass the engine's own rule. On the container's node, the Service therefore targets the container directly.
 
 use crate::Family;
+use crate::extensions::HostExtension;
 use crate::protocol::Protocol;
-use crate::topology::Topology;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -28,9 +28,7 @@ pub struct PublishedPort {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct PublishedPorts {
     index: Arc<BTreeMap<HostPort, SocketAddr>>,
-    /// Stored for [`crate::HostFacts::topology`]. `HostFacts` is released with public fields only, so it cannot get
-    /// another, and this is the only one of them that can grow.
-    pub(crate) topology: Arc<Topology>,
+    pub(crate) extension: HostExtension,
 }
 
 type HostPort = (Family, Protocol, Option<IpAddr>, u16);
@@ -66,7 +64,7 @@ impl FromIterator<PublishedPort> for PublishedPorts {
             let key = (Family::from_ip(port.container.ip()), port.protocol, port.host_address, port.host_port);
             index.entry(key).or_insert(port.container);
         }
-        Self { index: Arc::new(index), topology: Arc::default() }
+        Self { index: Arc::new(index), extension: HostExtension::default() }
     }
 }
 

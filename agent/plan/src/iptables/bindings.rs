@@ -23,7 +23,7 @@ pub fn from_observed(observed: &Observed, family: Family, names: &ChainNames) ->
     let mut range_chains = BTreeSet::new();
     while let Some(entry) = entries.pop() {
         let is_address_range = entry.protocol.is_none() && entry.destination.is_some_and(|net| !net.negated);
-        let is_port_range = matches!(ExtraMatch::of(entry), Some(ExtraMatch::DestinationPorts(_)));
+        let is_port_range = matches!(entry.extra_match(), Some(ExtraMatch::DestinationPorts(_)));
         if (is_address_range || is_port_range)
             && let Some(chain) = entry.jumps_to()
             && range_chains.insert(chain)

@@ -81,7 +81,7 @@ impl DestinationRange {
             Field::Port(protocol) => {
                 let last = *self.values().end();
                 let ports = ExtraMatch::DestinationPorts(self.first as u16..=last as u16);
-                return Rule { protocol: Some(protocol), ..ports.into_rule() };
+                return Rule { protocol: Some(protocol), ..Rule::matching(&ports) };
             }
         };
         let net = IpNet::new_assert(address, self.field.bits() - self.free_bits);

@@ -8,7 +8,7 @@ pub mod bindings;
 mod destination_range;
 pub mod diff;
 mod dispatch;
-mod extra_match;
+pub(crate) mod extra_match;
 pub mod observed;
 pub mod parse;
 mod port;

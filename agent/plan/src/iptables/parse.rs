@@ -2,7 +2,6 @@
 //! only.
 
 use crate::host::{ADMITTED_FLOW_MARK, OWN_FLOW_MARK};
-use crate::iptables::extra_match::ExtraMatch;
 use crate::iptables::observed::{Observed, ObservedRule};
 use crate::iptables::rule::{ConntrackStates, NetMatch, Recent, Rule, Target, parse_probability};
 use crate::iptables::{ChainNames, FamilyTable};
@@ -73,7 +72,7 @@ pub fn parse_rule(text: &str) -> Option<Rule> {
         negated = false;
     }
     let lacks_list_name = matches!(&rule.recent, Some(Recent::Set(name) | Recent::Check(name, _)) if name.is_empty());
-    let expected_option = ExtraMatch::of(&rule).map(|extra| extra.to_string());
+    let expected_option = rule.extra_match().map(|extra| extra.to_string());
     (!negated && !lacks_list_name && extra_options == expected_option.as_slice()).then_some(rule)
 }
 

@@ -179,7 +179,7 @@ impl PortCompiler<'_> {
         {
             for (bucket, endpoint) in (0..=u8::MAX).zip(buckets).filter(|(_, endpoint)| *endpoint != last.address) {
                 let clients = ExtraMatch::LastSourceByte(self.family, bucket);
-                rules.push(clients.into_rule().jump(&self.endpoint_chain(endpoint)));
+                rules.push(Rule::matching(&clients).jump(&self.endpoint_chain(endpoint)));
             }
             rules.push(rule(last.address));
             return rules;

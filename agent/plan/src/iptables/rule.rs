@@ -198,7 +198,7 @@ impl fmt::Display for Rule {
     /// Formats the text that follows `-A CHAIN `.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut parts: Vec<String> = Vec::with_capacity(12);
-        let extra = ExtraMatch::of(self);
+        let extra = self.extra_match();
         if let Some(source @ ExtraMatch::LastSourceByte(..)) = &extra {
             parts.push(source.to_string());
         }

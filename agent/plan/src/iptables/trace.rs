@@ -6,7 +6,6 @@
 //!
 //! Long chains are indexed by address and port, so a trace costs O(candidate rules) rather than O(Services).
 
-use crate::iptables::extra_match::ExtraMatch;
 use crate::iptables::observed::{Observed, ObservedRule};
 use crate::iptables::rule::{NetMatch, Recent, Rule, Target};
 use crate::iptables::{FamilyTable, Table};
@@ -288,7 +287,7 @@ impl Tracer<'_> {
     fn matches(&self, family_table: FamilyTable, rule: &Rule, state: &PacketState) -> bool {
         let net = |net: &Option<NetMatch>, ip: IpAddr| net.is_none_or(|net| net.net.contains(&ip) != net.negated);
         let port = rule.destination_port.is_none_or(|port| port == state.destination.port());
-        let extra = ExtraMatch::of(rule).is_none_or(|extra| extra.admits(self.packet.source, state.destination));
+        let extra = rule.extra_match().is_none_or(|extra| extra.admits(self.packet.source, state.destination));
         let mark = rule.mark.is_none_or(|(value, mask, negated)| (state.mark & mask == value) != negated);
         let remembered = match (&rule.recent, &rule.target) {
             (Some(Recent::Check(..)), Target::Jump(chain)) => {
