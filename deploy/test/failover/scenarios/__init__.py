@@ -14,6 +14,7 @@ from deploy.test.failover.scenarios import (  # noqa: F401
     random_faults,
     routed,
     systemd,
+    systemd_exec,
     systemd_hook,
     systemd_policy,
     takeover,
