@@ -231,6 +231,8 @@ fn every_file_is_part_of_a_crate() {
             let siblings = sources.iter().map(|other| other.path.clone());
             parents.extend(siblings.filter(|other| other.starts_with(&*directory)));
         }
+        // A crate declares the part of `compat` that every build needs by its path.
+        parents.extend(directory.strip_suffix("/compat").map(|root| format!("{root}/lib.rs")));
         let declares = |parent: &String| {
             let declaration = format!("mod {module};");
             text_of(parent).is_some_and(|text| text.lines().any(|line| line.trim_start().ends_with(&declaration)))
