@@ -46,6 +46,12 @@ for early in local-fs sysinit sockets paths; do
   fi
 done
 
+# Without default dependencies, a unit can start before the binary's file system is mounted.
+for unit in deploy/systemd/*.service; do
+  grep -q '^DefaultDependencies=no' "$unit" && grep -q '^ExecStart=/usr/bin/fairlead' "$unit" || continue
+  grep -q '^ExecStartPre=.*-e /usr/bin/fairlead' "$unit" || { echo "$unit does not wait for the binary"; failed=1; }
+done
+
 # What makes users and files is understood too.
 install -D -m 644 deploy/systemd/fairlead.sysusers "$root/usr/lib/sysusers.d/fairlead.conf"
 install -D -m 644 deploy/systemd/fairlead.tmpfiles "$root/usr/lib/tmpfiles.d/fairlead.conf"

@@ -12,6 +12,18 @@ WAIT = "EnvironmentFile=/etc/default/fairlead-agent\nExecStartPre=+fairlead poli
 DECLARED_PORT = 9100
 
 
+def mount_binary_late(container):
+    """From the next boot on, the policy unit's binary is on a file system that takes three seconds to mount."""
+    units = container.root / "etc/systemd/system"
+    packaged = (container.root / "usr/lib/systemd/system/fairlead-policy.service").read_text()
+    (units / "fairlead-policy.service").write_text(packaged.replace("/usr/bin/fairlead", "/late/fairlead"))
+    (units / "slow-disk.service").write_text(
+        "[Unit]\nDefaultDependencies=no\n[Service]\nType=oneshot\nExecStart=/bin/sleep 3\n"
+    )
+    with (container.root / "etc/fstab").open("a") as fstab:
+        fstab.write("/usr/bin /late none rbind,x-systemd.requires=slow-disk.service\n")
+
+
 @scenario("systemd-policy", "a unit is isolated from its first packet, also at boot", excluded=NO_CONTAINERS)
 def systemd_policy(lab):
     node = lab.nodes[2]
@@ -50,6 +62,7 @@ def systemd_policy(lab):
 
     container.systemctl("enable", "new.service", "open.service")
     (units / f"{UNIT}.d/late.conf").write_text("[Service]\nExecStartPre=/bin/sleep 100\n")
+    mount_binary_late(container)
     container.systemctl("poweroff", check=False)
     container.nspawn.wait(120)
     node.host.run("nft", "flush", "ruleset")
