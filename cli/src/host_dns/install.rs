@@ -23,7 +23,7 @@ pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow
     let mut host = inspect_host()?;
     let earlier = Settings::installed(&host.files);
     if let Some(earlier) = &earlier {
-        warn_about_dropped_flags(earlier, &args);
+        warn_about_dropped_flags(&host, earlier, &args);
     }
     let earlier_namespace = earlier.map(|settings| settings.namespace);
     let namespace = named.or(earlier_namespace).unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
@@ -87,13 +87,17 @@ pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow
 
 /// Names the flags of the `earlier` command that this one lacks. They are not kept, because leaving one out is the only
 /// way to withdraw it.
-fn warn_about_dropped_flags(earlier: &Settings, args: &InstallArgs) {
+fn warn_about_dropped_flags(host: &Host, earlier: &Settings, args: &InstallArgs) {
     let warn_about = |flag: &str| warn(&format!("the earlier {flag} no longer applies; pass it again to keep it"));
     if let (Some(ndots), None) = (earlier.ndots, args.ndots) {
         warn_about(&format!("--ndots {ndots}"));
     }
     if earlier.allows_other_upstreams && !args.allow_other_upstreams {
         warn_about("--allow-other-upstreams");
+    }
+    let selects_resolved = args.mode == Mode::Auto && host.files.uses_resolved();
+    if selects_resolved && host.files.is_resolv_conf_installed() {
+        warn_about("--mode resolv-conf");
     }
 }
 

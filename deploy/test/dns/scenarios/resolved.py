@@ -116,6 +116,13 @@ def resolved_links(lab):
         lab.eventually(f"{settings}, and {domain!r} on the VPN", partial(differences, before))
         lab.uninstall()
 
+    RESOLV_CONF.unlink()
+    RESOLV_CONF.write_text("nameserver 127.0.0.53\n")
+    lab.install("--mode=resolv-conf")
+    output = lab.install("--dry-run").output
+    lab.expect("an install without --mode warns", [output] * ("earlier --mode resolv-conf no longer" not in output))
+    lab.uninstall()
+
     configure("", "corp.test")
     lab.create_service("vpn")
     output = lab.install().output
