@@ -177,8 +177,11 @@ phase_release_upgrade() {
   save_snapshot flh1
   start_clients
   for host in $three; do upgrade_package "$host"; done
-  # The changelog asks for this.
-  for host in $three; do succeeds "$host" 'fairlead join'; done
+  # The changelog asks for these.
+  for host in $three; do
+    succeeds "$host" 'fairlead join && fairlead dns install'
+    succeeds "$host" 'grep -rqs "name servers follows the cluster" /etc/resolv.conf /etc/systemd/resolved.conf.d'
+  done
   expect_working_cluster
   stop_clients
   ! grep -v passed "$run/requests" || fail "requests failed during the upgrade"
