@@ -14,6 +14,7 @@ provide() {
     # The daemons' users cannot reach this directory.
     lone) on "$1" 'cat > /root/fairlead && chmod 755 /root/fairlead && ln -s /root/fairlead /usr/local/bin' < "$run/fairlead" ;;
   esac
+  discard_backups "$1"
   host_state "$1" > "$run/provided-$1"
 }
 
@@ -29,11 +30,15 @@ host_state() {
   on "$1" 'ip -br address | sed "s/@[^ ]* *//; s/ fe80[^ ]*//"; ip route; cat /etc/resolv.conf'
 }
 
-# `leave` keeps the backups on purpose.
-is_unchanged() {
+# `leave`, a purge and Ansible's reset keep the backups on purpose.
+discard_backups() {
   on "$1" 'if [ -d /var/lib/fairlead/backups ]; then
     rm -r /var/lib/fairlead/backups; dpkg -s fairlead > /dev/null 2>&1 || rmdir /var/lib/fairlead
   fi'
+}
+
+is_unchanged() {
+  discard_backups "$1"
   host_state "$1" | diff "$run/provided-$1" -
 }
 
