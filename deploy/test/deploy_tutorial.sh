@@ -80,7 +80,8 @@ refuses() {
   host_state "$1" > "$run/refusing"
   ! on "$1" "$2" > "$run/section.log" 2>&1 < /dev/null || { cat "$run/section.log"; fail "\`$2\` succeeds on $1"; }
   for text in "${@:3}"; do said "$text"; done
-  host_state "$1" | diff "$run/refusing" - || fail "\`$2\` failed, but changed $1"
+  # A running agent writes files into its state directory at any time. The directory itself is still compared.
+  host_state "$1" | diff -I ' /var/lib/fairlead/agent/.' "$run/refusing" - || fail "\`$2\` failed, but changed $1"
 }
 
 # serves HOST URL "NAME…": exactly these hosts answer 40 requests.
