@@ -252,6 +252,11 @@ phase_interruptions() {
   done
   is_unchanged flh3 || fail "flh3 is not as it was before"
   held "it undoes the join"
+  step "leave after a command was killed while it had the resolver's lock"
+  succeeds flh3 "$join"
+  succeeds flh3 'fairlead dns uninstall && touch /run/fairlead-dns.lock && fairlead leave'
+  is_unchanged flh3 || fail "flh3 is not as it was before"
+  held "it removes the lock file"
   step "init, interrupted at each step"
   for at in 2 3 4 5; do
     interrupt flh3 "fairlead init" "$at" "0.$((at - 2))"

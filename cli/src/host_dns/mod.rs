@@ -171,6 +171,11 @@ pub async fn uninstall(dry_run: bool) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Removes the lock file that a killed command has left, unless a running command has the lock.
+pub fn remove_stale_lock() {
+    drop(Lock::try_acquire(LOCK));
+}
+
 /// Keeps a refresh from reacting to a change that is half done. Returns `None` if `/run` is not writable, as for a user
 /// who can change nothing anyway.
 async fn lock() -> anyhow::Result<Option<Lock>> {

@@ -120,6 +120,7 @@ async fn leave(mut record: Record, installed: &Installed, steps: Steps, force: b
             .into_iter()
             .try_for_each(units::disable)?;
         HELPER_UNITS.into_iter().try_for_each(units::stop)?;
+        crate::host_dns::remove_stale_lock();
         // Ansible's rules for the servers' ports.
         if Unit::read(uninstall::FIREWALL_UNIT)?.is_loaded() {
             units::disable(uninstall::FIREWALL_UNIT)?;
