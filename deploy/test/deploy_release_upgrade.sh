@@ -102,6 +102,8 @@ service_identities() {
 
 address_moves() { on flh1 fairlead get events -A -o json | jq -r '.items[] | select(.reason == "AddressMoved") | .message'; }
 
+resolved_invocation() { on flh1 systemctl show --property=InvocationID --value systemd-resolved; }
+
 saves_backups() { [ -n "$(on "$1" ls /var/lib/fairlead/backups 2> /dev/null)" ]; }
 
 upgrade_package() {
@@ -153,7 +155,7 @@ go_back_to_snapshot() {
 
 # Needs phase_dhcp.
 phase_release_upgrade() {
-  local host before
+  local host before resolver
   step "a lone binary of the latest release"
   [ -x "$released" ] || fail "set RELEASED to a program that version.sh has built from a release"
   build_packages
@@ -177,11 +179,13 @@ phase_release_upgrade() {
   save_snapshot flh1
   start_clients
   for host in $three; do upgrade_package "$host"; done
+  resolver=$(resolved_invocation)
   # The changelog asks for these.
   for host in $three; do
     succeeds "$host" 'fairlead join && fairlead dns install'
     succeeds "$host" 'grep -rqs "name servers follows the cluster" /etc/resolv.conf /etc/systemd/resolved.conf.d'
   done
+  [ "$(resolved_invocation)" = "$resolver" ] || fail "systemd-resolved was restarted, which can lose a look-up"
   expect_working_cluster
   stop_clients
   ! grep -v passed "$run/requests" || fail "requests failed during the upgrade"
