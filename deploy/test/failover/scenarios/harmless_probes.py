@@ -11,6 +11,8 @@ from deploy.test.failover.lab import BACKEND_PORT, NOT_IN_IPVS, scenario
 
 IPTABLES = {4: "iptables", 6: "ip6tables"}
 SYNS = f"-i eth0 -p tcp --dport {BACKEND_PORT} --syn"
+# The times of each source's recent connections, as `ufw limit` has counted them.
+LIMITER_TABLE = "/proc/net/xt_recent/DEFAULT"
 
 
 def filter_syns(node, rule, families=FAMILIES, table="mangle"):
@@ -54,13 +56,17 @@ def ufw_limit(lab):
     lab.create_pool()
     lab.create_load_balancer()
     # Nodes answer probes only once the cluster has a Service, so the very first ones can reach the backend.
-    guarded.host.shell("echo / > /proc/net/xt_recent/DEFAULT")
+    guarded.host.shell(f"echo / > {LIMITER_TABLE}")
     lab.case.expect_exit("why exits 0", 0, "why", "web")
     for _ in range(3):
         time.sleep(10)
         for node in lab.others(guarded):
             for address in lab.web.cluster_ip.values():
-                lab.expect(f"{node.name} reaches {address}", lab.reach_problems(node.host, address))
+                try:
+                    problems = lab.reach_problems(node.host, address)
+                except ConnectionRefusedError:
+                    problems = ["refused", *guarded.host.run("cat", LIMITER_TABLE).stdout.splitlines()]
+                lab.expect(f"{node.name} reaches {address}", problems)
     refusals = 0
     for _ in range(7):
         try:
