@@ -25,7 +25,6 @@ pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow
     if let Some(earlier) = &earlier {
         warn_about_dropped_flags(&host, earlier, &args);
     }
-    let had_fixed_servers = earlier.as_ref().is_some_and(|settings| !settings.follows_members);
     let earlier_namespace = earlier.map(|settings| settings.namespace);
     let namespace = named.or(earlier_namespace).unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
     let mode = plan::select_mode(&host, args.mode)?;
@@ -45,9 +44,8 @@ pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow
         namespace,
         ndots: args.ndots,
     };
-    // This is a step of the upgrade from 0.4.0, during which look-ups must go on.
-    let starts_to_follow_members = had_fixed_servers && settings.follows_members;
-    host.avoids_restart = args.is_part_of_set_up || starts_to_follow_members;
+    // Servers that nobody has asked for are not worth a pause, as when an upgraded node repeats this command.
+    host.avoids_restart = args.is_part_of_set_up || settings.follows_members;
     let plan = plan::install(&host, mode, &settings)?;
     print_line(&format!("name servers: {}", render::join(&settings.name_servers)));
     print_line(&format!("search domains: {}", settings.search_list(&[]).join(" ")));

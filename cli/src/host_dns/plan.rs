@@ -324,12 +324,15 @@ pub fn is_copy_of_set_up(files: &HostFiles) -> bool {
         && listed.servers.iter().any(|server| fairlead.contains(&server.ip))
 }
 
-/// Returns whether the drop-in `text` has the domains and all name servers of the installed one.
+/// Returns whether the drop-in `text` has the domains, the cache setting and all name servers of the installed one.
 fn only_extends_drop_in(files: &HostFiles, text: &str) -> bool {
     let old = ResolvedConf::parse(files.resolved_config(DROP_IN));
     let new = ResolvedConf::parse([text.as_bytes()]);
     let is_kept = |server: &Server| new.servers.iter().any(|listed| listed.ip == server.ip);
-    old.domains == new.domains && old.servers.iter().all(is_kept)
+    let sets_cache = |text: &str| text.contains(render::NO_NEGATIVE_CACHE);
+    let installed = String::from_utf8_lossy(files.resolved_config(DROP_IN).unwrap_or_default());
+    let drops_cache_setting = sets_cache(&installed) && !sets_cache(text);
+    old.domains == new.domains && old.servers.iter().all(is_kept) && !drops_cache_setting
 }
 
 impl Plan {

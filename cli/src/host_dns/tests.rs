@@ -356,9 +356,13 @@ fn repeated_join_does_not_restart_resolved_for_additions() {
     root.write(DROP_IN, root.text(DROP_IN).replace(render::NO_NEGATIVE_CACHE, ""));
     assert!(!restarts(true, settings(installed)), "the cache setting");
     assert!(!restarts(true, settings(NODE)), "a further server");
-    assert!(restarts(false, settings(NODE)), "dns install");
+    assert!(restarts(false, settings(NODE)), "servers that the user has chosen");
     assert!(restarts(true, settings("169.254.74.53 10.0.0.12")), "a server has left");
     assert!(restarts(true, Settings { namespace: "prod".into(), ..settings(installed) }), "another namespace");
+
+    root.install(installed);
+    root.write("etc/systemd/resolved.conf", "[Resolve]\nDNS=192.0.2.1\nCache=yes\n");
+    assert!(restarts(true, settings(installed)), "the host's own cache setting");
 }
 
 #[test]
