@@ -16,14 +16,10 @@ trap 'rm -rf "$work"' EXIT
 umask 022
 root=$work/root
 
-# A new download each time, so that the image has Debian's security updates. It is the newest release, because an older nft
-# crashes on a host where a newer one has made a set.
-debian=$(FAIRLEAD_CACHE=$work DEBIAN_ARCH=$debian_arch deploy/build/unpack-suite.sh image trixie nftables iptables)
+# A new download each time, so that the image has Debian's security updates. It is not a newer release, because the sets
+# that Debian 13's nft makes would crash the host's own nft on Debian 12, and so keep it from loading its firewall.
+debian=$(FAIRLEAD_CACHE=$work DEBIAN_ARCH=$debian_arch deploy/build/unpack-suite.sh image bookworm nftables iptables)
 mv "$debian/root" "$root"
-# The packages have their files in /usr only, but the programs name their loader by its path outside it.
-for directory in bin lib lib64 sbin; do
-  [ -e "$root/$directory" ] || ln -s "usr/$directory" "$root/$directory"
-done
 rm -rf "$root"/usr/share/{info,lintian,locale,man}
 find "$root/usr/share/doc" -type f ! -name copyright -delete
 mkdir -p "$root"/{run,tmp,var/lib/dpkg,var/lib/fairlead}
