@@ -44,7 +44,7 @@ pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow
         namespace,
         ndots: args.ndots,
     };
-    // Servers that nobody has asked for are not worth a pause, as when an upgraded node repeats this command.
+    // Look-ups fail while systemd-resolved restarts, so only servers that the user has named take effect at once.
     host.avoids_restart = args.is_part_of_set_up || settings.follows_members;
     let plan = plan::install(&host, mode, &settings)?;
     print_line(&format!("name servers: {}", render::join(&settings.name_servers)));
