@@ -16,16 +16,29 @@ trap 'rm -rf "$work"' EXIT
 umask 022
 root=$work/root
 
-# A new download each time, so that the image has Debian's security updates. It is not a newer release, because the sets
-# that Debian 13's nft makes would crash the host's own nft on Debian 12, and so keep it from loading its firewall.
-debian=$(FAIRLEAD_CACHE=$work DEBIAN_ARCH=$debian_arch deploy/build/unpack-suite.sh image bookworm nftables iptables)
+# A new download each time, so that the image has Debian's security updates.
+unpack() { FAIRLEAD_CACHE=$work DEBIAN_ARCH=$debian_arch deploy/build/unpack-suite.sh image "$@"; }
+debian=$(unpack bookworm nftables iptables)
 mv "$debian/root" "$root"
-rm -rf "$root"/usr/share/{info,lintian,locale,man}
-find "$root/usr/share/doc" -type f ! -name copyright -delete
+
+# agent/src/kernel/linux/newer_nft.rs says why there is a second nft. It needs its own release's loader and libraries.
+newer=$(unpack trixie nftables)
+prefix=/opt/newer-nft
+mkdir -p "$root/opt"
+mv "$newer/root" "$root$prefix"
+loader=$(find "$root$prefix" -path '*-linux-gnu/ld-linux*' -printf "$prefix/%P" -quit)
+# Unlike RUNPATH, RPATH also applies to the libraries that other libraries load.
+patchelf --set-interpreter "$loader" --force-rpath --set-rpath "${loader%/*}" "$root$prefix/usr/sbin/nft"
+# Character set conversions are a large part of glibc, and nft uses none.
+rm -rf "$root${loader%/*}/gconv"
+
+rm -rf "$root"{,"$prefix"}/usr/share/{info,lintian,locale,man}
+find "$root"{,"$prefix"}/usr/share/doc -type f ! -name copyright -delete
 mkdir -p "$root"/{run,tmp,var/lib/dpkg,var/lib/fairlead}
 chmod 1777 "$root"/{run,tmp}
 # Vulnerability scanners read the list of packages here.
 mv "$debian/status.d" "$root/var/lib/dpkg/"
+for package in "$newer"/status.d/*; do mv "$package" "$root/var/lib/dpkg/status.d/${package##*/}-trixie"; done
 for name in {iptables,ip6tables}{,-save,-restore}; do ln -s xtables-nft-multi "$root/usr/sbin/$name"; done
 printf '%s\n' root:x:0:0::/:/nonexistent fairlead:x:995:995::/var/lib/fairlead:/nonexistent > "$root/etc/passwd"
 printf '%s\n' root:x:0: fairlead:x:995: > "$root/etc/group"

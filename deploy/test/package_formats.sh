@@ -93,6 +93,32 @@ remove_containers() {
   find /sys/fs/cgroup -depth -type d -path "*/$name-image*" -delete 2> /dev/null || true
 }
 
+# Uses the variables and the server of test_image.
+test_image_beside_newer_nft() {
+  local newer_nft
+  newer_nft=$(deploy/build/newer-nft.sh trixie)/nft
+  local with_agent_rights=("${start[@]}" --volume agent:/var/lib/fairlead --cap-drop all --cap-add "NET_ADMIN,NET_RAW")
+  local agent=(--env "FAIRLEAD_TOKEN=$token" --detach --name agent "$image" --server 192.0.2.1:7400 agent --node-name node1 --mode nftables)
+  has_rules_for() { outside "$newer_nft" list table ip fairlead | grep -F "$1"; }
+
+  expect "an agent starts" "${with_agent_rights[@]}" "${agent[@]}"
+  until_true "it programs the kernel" 60 has_rules_for 10.96.0.81
+  expect "Debian 13's nft makes a set" outside "$newer_nft" 'add table ip host; add set ip host blocked { type ipv4_addr; }'
+  refuse "the image's first nft crashes on it" podman_outside exec agent nft --terse list sets
+  expect "the agent's table is deleted" outside "$newer_nft" delete table ip fairlead
+  until_true "the running agent restores it" 60 has_rules_for 10.96.0.81
+  podman_outside logs agent > "$run/agent.log" 2>&1 || true
+  refuse "it has logged no error" grep ERROR "$run/agent.log"
+  podman_outside rm --force agent > /dev/null || true
+
+  expect "the table is deleted again" outside "$newer_nft" delete table ip fairlead
+  expect "an agent starts beside the set" "${with_agent_rights[@]}" "${agent[@]}"
+  until_true "it programs the kernel" 60 has_rules_for 10.96.0.81
+  podman_outside rm --force agent > /dev/null || true
+  "${with_agent_rights[@]}" --rm "$image" check --pre > "$run/check.log" 2>&1 || true
+  expect "check --pre finds nftables" grep "mode nftables is available" "$run/check.log"
+}
+
 test_image() {
   echo "package.sh: the OCI image"
   local archive image mode token
@@ -118,5 +144,6 @@ test_image() {
     refuse "$mode: it has logged no error" grep ERROR "$run/agent.log"
     podman_outside rm --force agent > /dev/null || true
   done
+  test_image_beside_newer_nft
   expect "the server stops" podman_outside rm --force --volumes server
 }

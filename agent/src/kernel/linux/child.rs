@@ -5,7 +5,7 @@
 //!
 //! Invariant: a program that was given up on receives no more input, so it cannot apply a batch after a newer one.
 
-use crate::kernel::linux::starved;
+use crate::kernel::linux::{newer_nft, starved};
 use fairlead_proto::hangs;
 use fairlead_proto::lock::MutexExt as _;
 use nix::sys::signal::{Signal, kill};
@@ -112,7 +112,7 @@ fn cpu_ticks(pid: Pid) -> Option<u64> {
 /// they are not on `PATH`.
 #[must_use]
 pub fn system_command(program: &str) -> Command {
-    let mut command = Command::new(program);
+    let mut command = Command::new(newer_nft::resolve(program));
     let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     // Setting the variable makes starting a program slower.
     if !std::env::split_paths(&path).any(|directory| directory.as_os_str() == "/usr/sbin") {

@@ -10,6 +10,7 @@ mod iptables;
 mod iptables_batches;
 mod ipvs;
 mod namespace;
+mod newer_nft;
 mod nftables;
 mod program;
 pub(crate) mod routing_rules;

@@ -1,9 +1,10 @@
 //! Runs programs in a network namespace. They are started directly, without a shell.
 
 use crate::kernel::KernelError;
-use crate::kernel::linux::child;
 use crate::kernel::linux::namespace::in_namespace;
+use crate::kernel::linux::{child, newer_nft};
 use std::path::Path;
+use std::process::Output;
 
 /// What `nft` and iptables-nft print if a transaction does not fit their socket's buffer (`EMSGSIZE`).
 const TOO_LARGE: &str = "Message too long";
@@ -30,13 +31,22 @@ fn run_in_current_namespace(program: &str, arguments: &[&str], input: &str) -> R
         }
         _ => KernelError::Run { program: program.to_owned(), source },
     };
-    let output = child::run(program, arguments, input, child::STALL_LIMIT).map_err(to_kernel_error)?;
+    let run_once = || child::run(program, arguments, input, child::STALL_LIMIT).map_err(to_kernel_error);
+    let is_nft_crash = |output: &Output| program == "nft" && newer_nft::has_crashed(output);
+    let mut output = run_once()?;
+    // `nft` reads the sets before it changes anything, so the command can be repeated.
+    if is_nft_crash(&output) && newer_nft::switch_if_needed() {
+        output = run_once()?;
+    }
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let mut message = String::from_utf8_lossy(&output.stderr).trim().to_owned();
     if message.is_empty() {
         message = output.status.to_string(); // For example, it was killed by a signal.
+    }
+    if is_nft_crash(&output) {
+        message = format!("{message}: {}", newer_nft::CRASH_HINT);
     }
     if message.contains(TOO_LARGE) {
         message = format!("{TOO_LARGE}: in an unprivileged container, raise net.core.wmem_default on its host");
