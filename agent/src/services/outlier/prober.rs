@@ -32,7 +32,7 @@ const READMISSION_PROBE_BURST: u32 = 20;
 /// The rate limit of probes of failing endpoints that have none.
 const OUTAGE_PROBES_PER_SECOND: u32 = 64;
 const OUTAGE_PROBE_BURST: u32 = 16;
-/// The rate limit of attempts that only ask whether a silent endpoint refuses.
+/// The rate limit of attempts that only ask whether a silent endpoint refuses, or how far away one is.
 const INQUIRIES_PER_SECOND: u32 = 20;
 const INQUIRY_BURST: u32 = 20;
 
@@ -100,6 +100,8 @@ pub(super) struct Prober {
     /// The confirmations in progress, by suspect.
     confirmations: BTreeMap<SocketAddr, Confirmation>,
     searches: Searches,
+    /// The endpoints whose round-trip time is to be measured again.
+    doubtful_rtts: BTreeSet<SocketAddr>,
     confirmation_rate: RateLimit<CONFIRMATIONS_PER_SECOND, CONFIRMATION_BURST>,
     readmission_rate: RateLimit<READMISSION_PROBES_PER_SECOND, READMISSION_PROBE_BURST>,
     outage_rate: RateLimit<OUTAGE_PROBES_PER_SECOND, OUTAGE_PROBE_BURST>,
@@ -162,6 +164,7 @@ impl Prober {
             }
         }
         self.inquire(index, &mut step, now);
+        self.measure_again(index, now);
 
         let is_suspect = &|endpoint| self.confirmations.contains_key(&endpoint);
         let mut endpoints = Endpoints { index, detector: &mut self.detector, budget: &self.budget, is_suspect };
@@ -219,6 +222,7 @@ impl Prober {
         self.budget.forget(endpoint);
         self.silences.end(endpoint);
         self.confirmations.remove(&endpoint);
+        self.doubtful_rtts.remove(&endpoint);
         self.attempts.cancel(endpoint);
     }
 
@@ -306,7 +310,7 @@ impl Prober {
                 }
                 self.attempts.cancel(endpoint);
                 self.dismiss(endpoint, now);
-                self.measure_again_if_slow(endpoint, rtt, now);
+                self.doubt_if_slow(endpoint, rtt);
                 let was_failing = self.detector.record_acceptance(endpoint, rtt, now);
                 if was_failing {
                     step.recovered.push(endpoint);
@@ -324,14 +328,27 @@ impl Prober {
         }
     }
 
-    /// Makes another attempt if a handshake took much longer than the last. It may have waited for a retransmission or
-    /// for ARP, and as the endpoint's round-trip time it would delay suspicions.
-    fn measure_again_if_slow(&mut self, endpoint: SocketAddr, rtt: Duration, now: Instant) {
+    /// Notes whether a handshake took much longer than the last. It may have waited for a retransmission or for ARP,
+    /// and as the endpoint's round-trip time it would delay suspicions.
+    fn doubt_if_slow(&mut self, endpoint: SocketAddr, rtt: Duration) {
         let delays_suspicion = rtt * 2 > MIN_SUSPICION_DELAY;
         let is_unusual = rtt > self.detector.rtt(endpoint) * 2;
         if delays_suspicion && is_unusual {
-            self.attempts.start(endpoint, now);
+            self.doubtful_rtts.insert(endpoint);
+        } else {
+            self.doubtful_rtts.remove(&endpoint);
         }
+    }
+
+    /// Makes another attempt at the endpoints with a doubtful round-trip time, once their budget allows it.
+    fn measure_again(&mut self, index: &EndpointIndex, now: Instant) {
+        self.doubtful_rtts.retain(|&endpoint| {
+            let may_start = self.budget.allows(index, &self.detector, endpoint, now) && self.inquiry_rate.admit(now);
+            if may_start {
+                self.attempts.start(endpoint, now);
+            }
+            !may_start
+        });
     }
 
     /// Tells the searches and confirmations in the groups of `witness` that it has accepted the attempt `id`. It does

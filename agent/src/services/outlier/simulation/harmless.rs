@@ -208,6 +208,17 @@ fn sparse_clients_never_meet_a_rate_limit() {
 }
 
 #[test]
+fn slow_handshake_is_measured_again_when_the_budget_allows() {
+    // The agent's attempts in the outage are answered a second later, when the kernel repeats them.
+    let first_attempt_after_outage = |clients| {
+        let scenario = Scenario { clients, ..with_outage(1, 5_000..5_700, Reason::Timeout, true) };
+        play(&scenario).attempts.iter().map(|(at, _)| *at).find(|at| *at >= 5_700)
+    };
+    assert_within(first_attempt_after_outage(Clients::SparseFrom(5_000)).as_ref(), 36_000..37_000);
+    assert_within(first_attempt_after_outage(Clients::Steady).as_ref(), 5_700..6_500);
+}
+
+#[test]
 fn tripped_rate_limit_ends_as_it_does_without_the_agent() {
     for (count, is_passive) in variants(&[1, 2, 3, 5]) {
         for burst in [700, 2_500, 8_000] {
