@@ -11,6 +11,7 @@ use futures::future::{LocalBoxFuture, Shared};
 use std::cell::RefCell;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
+use std::pin::pin;
 use std::rc::Rc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -85,11 +86,17 @@ async fn ask(wire: &Wire, endpoint: SocketAddr, size: Size) -> Option<Size> {
     if size == Size::Small {
         return accepts_small(wire, endpoint).await.then_some(Size::Small);
     }
-    // A link with a wrong MTU, or a firewall that drops SYNs with data, must not make the endpoint look dead.
-    if let Ok(true) = timeout(SMALL_SYN_DELAY, full_size::is_accepted(wire, endpoint)).await {
+    let mut full = pin!(full_size::is_accepted(wire, endpoint).fuse());
+    if let Ok(true) = timeout(SMALL_SYN_DELAY, &mut full).await {
         return Some(Size::Full);
     }
-    accepts_small(wire, endpoint).await.then_some(Size::Small)
+    // A link with a wrong MTU, or a firewall that drops SYNs with data, must not make the endpoint look dead.
+    // The full-size SYN may only be slow, though, and its answer then saves the further SYNs of a test of the MTU.
+    tokio::select! {
+        biased;
+        true = full => Some(Size::Full),
+        is_accepted = accepts_small(wire, endpoint) => is_accepted.then_some(Size::Small),
+    }
 }
 
 /// A probe that cannot be sent counts as unanswered. The callers then test further, and report why that fails.

@@ -7,12 +7,15 @@ from deploy.harness.case import differs
 from deploy.harness.load import BusyConnections, Connection, Load, silent_connections
 from deploy.harness.network import FAMILIES
 from deploy.harness.objects import SERVICE_PORT
+from deploy.test.failover.delay_line import add_delay_line
 from deploy.test.failover.lab import BACKEND_PORT, NOT_IN_IPVS, scenario
 
 IPTABLES = {4: "iptables", 6: "ip6tables"}
 SYNS = f"-i eth0 -p tcp --dport {BACKEND_PORT} --syn"
 # The times of each source's recent connections, as `ufw limit` has counted them.
 LIMITER_TABLE = "/proc/net/xt_recent/DEFAULT"
+# It refuses the sixth in 30 s.
+ALLOWED_CONNECTIONS = 5
 
 
 def filter_syns(node, rule, families=FAMILIES, table="mangle"):
@@ -74,6 +77,24 @@ def ufw_limit(lab):
         except ConnectionRefusedError:
             refusals += 1
     lab.expect("the limit is in effect", differs(refusals, 2))
+
+
+@scenario("ufw-limit-distant", "why leaves room for a client at a backend 150 ms away", excluded=NOT_IN_IPVS)
+def ufw_limit_distant(lab):
+    guarded = lab.nodes[1]
+    bridge = add_delay_line(lab, guarded, 75)
+    guarded.host.shell(f"ufw default allow incoming; ufw limit {BACKEND_PORT}/tcp; ufw --force enable")
+    lab.start()
+    lab.keep_backends(guarded)
+    lab.lan.configure(f"link set {guarded.name} master {bridge}")
+    # The agents may test the endpoint when the round trip jumps.
+    time.sleep(5)
+    guarded.host.shell(f"echo / > {LIMITER_TABLE}")
+    lab.case.expect_exit("why exits 0", 0, "why", "web")
+    # Each line ends with the times of a source's connections, separated by commas.
+    sources = guarded.host.run("cat", LIMITER_TABLE).stdout.splitlines()
+    lab.expect("the limiter counts each source", differs(len(sources), 4))
+    lab.expect("no source is at its limit", [line for line in sources if len(line.split(",")) >= ALLOWED_CONNECTIONS])
 
 
 @scenario("overload-local", "the same with externalTrafficPolicy Local", NOT_IN_IPVS, policy="Local", rate=15)
