@@ -208,14 +208,17 @@ fn sparse_clients_never_meet_a_rate_limit() {
 }
 
 #[test]
-fn slow_handshake_is_measured_again_when_the_budget_allows() {
-    // The agent's attempts in the outage are answered a second later, when the kernel repeats them.
-    let first_attempt_after_outage = |clients| {
-        let scenario = Scenario { clients, ..with_outage(1, 5_000..5_700, Reason::Timeout, true) };
-        play(&scenario).attempts.iter().map(|(at, _)| *at).find(|at| *at >= 5_700)
-    };
-    assert_within(first_attempt_after_outage(Clients::SparseFrom(5_000)).as_ref(), 36_000..37_000);
-    assert_within(first_attempt_after_outage(Clients::Steady).as_ref(), 5_700..6_500);
+fn slow_handshake_is_measured_again_after_a_rest() {
+    let mut scenario = scenario(2, None, Clients::SparseFrom(5_000), true);
+    for backend in &mut scenario.backends {
+        backend.rtt = 60;
+        // One client's SYN is lost, which causes a false alarm.
+        backend.outages.push((5_000..5_050, Reason::Timeout));
+    }
+    let times: Vec<u64> = play(&scenario).attempts.iter().map(|(at, _)| *at).collect();
+    assert_eq!(times.len(), 2, "{times:?}");
+    assert_within(times.first(), 5_100..5_400);
+    assert_within(times.last(), 36_100..37_000);
 }
 
 #[test]
