@@ -23,17 +23,17 @@ mv "$debian/root" "$root"
 
 # agent/src/kernel/linux/newer_nft.rs says why there is a second nft. It needs its own release's loader and libraries.
 newer=$(unpack trixie nftables)
-prefix=/opt/newer-nft
+newer_root=$root/opt/newer-nft
 mkdir -p "$root/opt"
-mv "$newer/root" "$root$prefix"
-loader=$(find "$root$prefix" -path '*-linux-gnu/ld-linux*' -printf "$prefix/%P" -quit)
-# Unlike RUNPATH, RPATH also applies to the libraries that other libraries load.
-patchelf --set-interpreter "$loader" --force-rpath --set-rpath "${loader%/*}" "$root$prefix/usr/sbin/nft"
+mv "$newer/root" "$newer_root"
+loader=$(find "$newer_root" -path '*-linux-gnu/ld-linux*' -printf %P -quit)
+ln -s "$loader" "$newer_root/loader"
+ln -s "${loader%/*}" "$newer_root/libraries"
 # Character set conversions are a large part of glibc, and nft uses none.
-rm -rf "$root${loader%/*}/gconv"
+rm -rf "$newer_root/libraries/gconv"
 
-rm -rf "$root"{,"$prefix"}/usr/share/{info,lintian,locale,man}
-find "$root"{,"$prefix"}/usr/share/doc -type f ! -name copyright -delete
+rm -rf {"$root","$newer_root"}/usr/share/{info,lintian,locale,man}
+find {"$root","$newer_root"}/usr/share/doc -type f ! -name copyright -delete
 mkdir -p "$root"/{run,tmp,var/lib/dpkg,var/lib/fairlead}
 chmod 1777 "$root"/{run,tmp}
 # Vulnerability scanners read the list of packages here.

@@ -17,7 +17,7 @@ for purpose in "$@"; do
     run) packages+=(iproute2 iptables nftables) ;;
     units) packages+=(systemd) ;;
     deb) packages+=(binutils dpkg-dev python3-minimal) ;;
-    dist) packages+=(debian-archive-keyring iproute2 patchelf qemu-user-static rpm umoci util-linux) ;;
+    dist) packages+=(debian-archive-keyring iproute2 qemu-user-static rpm umoci util-linux) ;;
     package) packages+=(mmdebstrap systemd-container lintian bind9-dnsutils podman runc) ;;
     vm) packages+=(debian-archive-keyring patchelf kmod ipset ipvsadm gcc) ;;
     qemu) packages+=(busybox-static conntrack cpio kmod xz-utils debian-archive-keyring) ;;

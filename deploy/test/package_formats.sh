@@ -112,8 +112,11 @@ test_image_beside_newer_nft() {
   podman_outside rm --force agent > /dev/null || true
 
   expect "the table is deleted again" outside "$newer_nft" delete table ip fairlead
+  expect "the host has an iptables rule" outside iptables-nft -A INPUT -m conntrack --ctstate INVALID -j REJECT
   expect "an agent starts beside the set" "${with_agent_rights[@]}" "${agent[@]}"
   until_true "it programs the kernel" 60 has_rules_for 10.96.0.81
+  podman_outside logs agent > "$run/agent.log" 2>&1 || true
+  refuse "it has logged no failure of nft" grep -E "ERROR|nft cannot list" "$run/agent.log"
   podman_outside rm --force agent > /dev/null || true
   "${with_agent_rights[@]}" --rm "$image" check --pre > "$run/check.log" 2>&1 || true
   expect "check --pre finds nftables" grep "mode nftables is available" "$run/check.log"

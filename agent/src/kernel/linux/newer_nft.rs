@@ -8,11 +8,14 @@ use crate::kernel::linux::child;
 use nix::sys::signal::Signal;
 use std::os::unix::process::ExitStatusExt as _;
 use std::path::Path;
-use std::process::Output;
+use std::process::{Command, Output};
 use std::sync::atomic::{AtomicBool, Ordering};
 
 /// Where `deploy/build/image.sh` puts the new version. Other installations have only the host's `nft`.
 const NEWER_NFT: &str = "/opt/newer-nft/usr/sbin/nft";
+/// It needs a newer C library too, so its own loader starts it.
+const LOADER: &str = "/opt/newer-nft/loader";
+const LIBRARIES: &str = "/opt/newer-nft/libraries";
 
 /// The usual reason why `nft` crashes.
 pub(super) const CRASH_HINT: &str =
@@ -21,9 +24,16 @@ pub(super) const CRASH_HINT: &str =
 /// It is never reset, because the agent's own sets are then of the new kind.
 static IS_IN_USE: AtomicBool = AtomicBool::new(false);
 
-/// Returns the program to run in place of `program`, which is usually the same.
-pub(super) fn resolve(program: &str) -> &str {
-    if program == "nft" && IS_IN_USE.load(Ordering::Relaxed) { NEWER_NFT } else { program }
+/// Returns the command to run in place of `program`, if that is `nft` and the new version is in use.
+pub(super) fn replacement_for(program: &str) -> Option<Command> {
+    if program != "nft" || !IS_IN_USE.load(Ordering::Relaxed) {
+        return None;
+    }
+    let mut command = Command::new(LOADER);
+    command.args(["--library-path", LIBRARIES, NEWER_NFT]);
+    // To list iptables rules, it would otherwise load the old release's extensions. It works without any.
+    command.env("XTABLES_LIBDIR", LIBRARIES);
+    Some(command)
 }
 
 /// Returns whether a program ended with a segmentation fault.
