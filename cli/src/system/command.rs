@@ -27,10 +27,10 @@ pub fn run(program: &str, arguments: &[&str], input: &str, timeout: Duration) ->
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
     }
     let stderr = String::from_utf8_lossy(&output.stderr);
-    Err(Some(stderr.trim())
-        .filter(|text| !text.is_empty())
-        .unwrap_or("the command failed without an error message")
-        .into())
+    match stderr.trim() {
+        "" => Err(format!("the command failed without an error message ({})", output.status)),
+        message => Err(message.to_owned()),
+    }
 }
 
 /// Runs a command that changes the host. The time limit allows for a unit that uses up its stop timeout.
