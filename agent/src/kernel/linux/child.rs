@@ -112,7 +112,7 @@ fn cpu_ticks(pid: Pid) -> Option<u64> {
 /// they are not on `PATH`.
 #[must_use]
 pub fn system_command(program: &str) -> Command {
-    let mut command = newer_nft::replacement_for(program).unwrap_or_else(|| Command::new(program));
+    let mut command = newer_nft::command_for(program).unwrap_or_else(|| Command::new(program));
     let mut path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/bin:/bin".into());
     // Setting the variable makes starting a program slower.
     if !std::env::split_paths(&path).any(|directory| directory.as_os_str() == "/usr/sbin") {

@@ -1,8 +1,8 @@
 //! Chooses between the two versions of `nft` in the container image.
 //!
-//! Since 1.1.2, `nft` stores data with a set on which earlier versions crash, even in commands for another table. The
-//! image cannot know the host's version, so it starts with an old one, whose sets the host's `nft` can read. If the old
-//! one crashes on the host's sets, the host has a new one, and the image's new one can do no harm.
+//! Since 1.1.2, `nft` attaches user data to its sets. Earlier versions crash on that data, even in commands for another
+//! table. The image cannot know the host's version, so it starts with an old one, whose sets crash neither. It switches
+//! to a new one only when the host has such a set already, and an old `nft` is of no use there in any case.
 
 use crate::kernel::linux::child;
 use nix::sys::signal::Signal;
@@ -17,16 +17,17 @@ const NEWER_NFT: &str = "/opt/newer-nft/usr/sbin/nft";
 const LOADER: &str = "/opt/newer-nft/loader";
 const LIBRARIES: &str = "/opt/newer-nft/libraries";
 
-/// The usual reason why `nft` crashes.
+/// The usual reason why `nft` crashes, and the remedy.
 pub(super) const CRASH_HINT: &str =
-    "an nft before 1.1.2 crashes once a later one, for example in a container, has made a set on this host";
+    "nft can crash on the sets and rules that a newer one has made, for example in a container; upgrade nftables";
 
-/// It is never reset, because the agent's own sets are then of the new kind.
-static IS_IN_USE: AtomicBool = AtomicBool::new(false);
+/// Whether `nft` means the new version. It is never reset, because the agent's own sets are then of the new kind.
+static HAS_SWITCHED: AtomicBool = AtomicBool::new(false);
 
-/// Returns the command to run in place of `program`, if that is `nft` and the new version is in use.
-pub(super) fn replacement_for(program: &str) -> Option<Command> {
-    if program != "nft" || !IS_IN_USE.load(Ordering::Relaxed) {
+/// Returns the command that starts the new version, if `program` means that.
+pub(super) fn command_for(program: &str) -> Option<Command> {
+    let means_newer = program == NEWER_NFT || (program == "nft" && HAS_SWITCHED.load(Ordering::Relaxed));
+    if !means_newer {
         return None;
     }
     let mut command = Command::new(LOADER);
@@ -36,22 +37,26 @@ pub(super) fn replacement_for(program: &str) -> Option<Command> {
     Some(command)
 }
 
-/// Returns whether a program ended with a segmentation fault.
+/// Returns whether a program ended with a segmentation fault or a failed assertion.
 pub(super) fn has_crashed(output: &Output) -> bool {
-    output.status.signal() == Some(Signal::SIGSEGV as i32)
+    let crashes = [Signal::SIGSEGV, Signal::SIGABRT];
+    crashes.into_iter().any(|signal| output.status.signal() == Some(signal as i32))
 }
 
-/// Switches to the new version if there is one and the old one cannot read the host's sets. Returns whether the new
-/// version is in use.
-pub(super) fn switch_if_needed() -> bool {
+/// Returns the program with which to repeat a command after `nft` has crashed with these `arguments`, if there is one.
+pub(super) fn second_choice(arguments: &[&str]) -> Option<&'static str> {
     if !Path::new(NEWER_NFT).exists() {
-        return false;
+        return None;
     }
-    // After any other crash, the host may have an old version, which our new sets would break.
-    let listing = child::run("nft", &["--terse", "list", "sets"], "", child::STALL_LIMIT);
-    if listing.is_ok_and(|output| has_crashed(&output)) {
+    if crashes_on_sets() && !HAS_SWITCHED.swap(true, Ordering::Relaxed) {
         tracing::info!(program = NEWER_NFT, "this host has sets that only a newer nft can read; switching to it");
-        IS_IN_USE.store(true, Ordering::Relaxed);
     }
-    IS_IN_USE.load(Ordering::Relaxed)
+    // If the crash had another cause, the host may have an old `nft` that still works. New sets would break it.
+    let only_reads = arguments.contains(&"list");
+    (only_reads || HAS_SWITCHED.load(Ordering::Relaxed)).then_some(NEWER_NFT)
+}
+
+fn crashes_on_sets() -> bool {
+    let listing = child::run("nft", &["--terse", "list", "sets"], "", child::STALL_LIMIT);
+    listing.is_ok_and(|output| has_crashed(&output))
 }

@@ -31,12 +31,14 @@ fn run_in_current_namespace(program: &str, arguments: &[&str], input: &str) -> R
         }
         _ => KernelError::Run { program: program.to_owned(), source },
     };
-    let run_once = || child::run(program, arguments, input, child::STALL_LIMIT).map_err(to_kernel_error);
+    let run_with = |program| child::run(program, arguments, input, child::STALL_LIMIT).map_err(to_kernel_error);
     let is_nft_crash = |output: &Output| program == "nft" && newer_nft::has_crashed(output);
-    let mut output = run_once()?;
+    let mut output = run_with(program)?;
     // `nft` reads the sets before it changes anything, so the command can be repeated.
-    if is_nft_crash(&output) && newer_nft::switch_if_needed() {
-        output = run_once()?;
+    if is_nft_crash(&output)
+        && let Some(newer) = newer_nft::second_choice(arguments)
+    {
+        output = run_with(newer)?;
     }
     if output.status.success() {
         return Ok(String::from_utf8_lossy(&output.stdout).into_owned());
