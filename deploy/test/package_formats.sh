@@ -93,21 +93,22 @@ remove_containers() {
   find /sys/fs/cgroup -depth -type d -path "*/$name-image*" -delete 2> /dev/null || true
 }
 
-# Uses the variables and the server of test_image.
+# These three use the variables and the server of test_image.
+has_rules_for() { outside "$newer_nft" list table ip fairlead | grep -F "$1"; }
+firewall_is_read() { { "${client[@]}" check || true; } | grep '\[ok\].*FirewallAllowsServices'; }
+
 test_image_beside_newer_nft() {
   local newer_nft newest_nft
   newer_nft=$(deploy/build/newer-nft.sh trixie)/nft
   newest_nft=$(deploy/build/newer-nft.sh unstable)/nft
   local with_agent_rights=("${start[@]}" --volume agent:/var/lib/fairlead --cap-drop all --cap-add "NET_ADMIN,NET_RAW")
   local agent=(--env "FAIRLEAD_TOKEN=$token" --detach --name agent "$image" --server 192.0.2.1:7400 agent --node-name node1 --mode nftables)
-  has_rules_for() { outside "$newer_nft" list table ip fairlead | grep -F "$1"; }
 
   expect "the newest nft makes a rule" outside "$newest_nft" \
     'add table ip marks; add chain ip marks input; add rule ip marks input meta mark set meta mark | ct mark'
   expect "an agent starts" "${with_agent_rights[@]}" "${agent[@]}"
   until_true "it programs the kernel" 60 has_rules_for 10.96.0.81
   refuse "the image's first nft crashes on that rule" podman_outside exec agent nft --json list ruleset
-  firewall_is_read() { { "${client[@]}" check || true; } | grep '\[ok\].*FirewallAllowsServices'; }
   until_true "the agent still reads the firewall" 60 firewall_is_read
   expect "the host's nft still lists the sets" outside nft --terse list sets
   expect "Debian 13's nft makes a set" outside "$newer_nft" 'add table ip host; add set ip host blocked { type ipv4_addr; }'
