@@ -9,7 +9,7 @@ ALONE = {"cpus": math.inf, "is_sampled": False, "limit_seconds": 6 * 3600}
 # These miss their deadlines unless they get most of two CPUs. Two runs of deploy.sh would also share host names.
 CPU_BOUND = {"cpus": 1.5, "lock": "cpu-bound"}
 LIFECYCLE_SEEDS = range(1, 31)
-RELEASES_WITH_INIT = ("0.3.0", "0.4.0")
+RELEASES_WITH_INIT = ("0.3.0", "0.4.0", "0.5.0")
 MAKE_TARGETS = ("lint", "docs", "test", "test-api", "jepsen", "test-package", "test-arm64")
 # Those that need no other build. `make jepsen` runs them all.
 JEPSEN_SCENARIOS = """crash kill pause partition one-way loss clock power behind replace members clients agents five

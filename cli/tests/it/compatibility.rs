@@ -196,7 +196,7 @@ fn list_of_releases_ends_with_this_build() {
     for release in releases().chain([version]) {
         assert!(changelog.contains(&format!("\n## {release}\n")), "{release} is not in the changelog");
     }
-    assert!(formats().len() >= 6 && releases().count() >= 4);
+    assert!(formats().len() >= 7 && releases().count() >= 5);
 }
 
 #[test]
