@@ -3,8 +3,12 @@
 //!
 //! Unknown annotations with this prefix are rejected, so that a typo is not silently ignored.
 
-use crate::model::{Invalid, names, pool};
-use crate::v1::{Kind, ObjectMeta, PolicyMode};
+#[doc(hidden)]
+pub mod internal;
+mod table;
+
+use crate::model::{Invalid, names};
+use crate::v1::{Kind, ObjectMeta};
 use std::collections::BTreeMap;
 
 #[cfg(not(without_compat))]
@@ -62,8 +66,6 @@ pub const SETTINGS_NAMESPACE: &str = "kube-system";
 
 /// Maximum value of [`WEIGHT`].
 pub const MAX_WEIGHT: u32 = 1_000;
-/// Maximum absolute value of [`PRIORITY`].
-const MAX_PRIORITY: u32 = 1_000;
 /// Maximum number of preferred nodes of a Service or a pool.
 const MAX_PREFERRED_NODES: usize = 16;
 /// Maximum value of [`SLOW_START`], in seconds.
@@ -71,8 +73,6 @@ pub const MAX_SLOW_START_SECONDS: u32 = 3_600;
 /// Maximum value of [`FAILOVER_PATIENCE`], in seconds. With the interval of heartbeats, it is within the default grace
 /// period.
 const MAX_PATIENCE_SECONDS: u32 = 30;
-/// Maximum length of [`ALLOW_SHARED_IP`], in bytes.
-const MAX_SHARING_KEY_BYTES: usize = 253;
 
 /// A load-balancing algorithm. A data plane that does not support the requested one balances by weight. Consistent
 /// hashing (`mh`) is supported by IPVS and nftables.
@@ -145,10 +145,6 @@ pub fn parse_weight(text: &str) -> Option<u32> {
     text.parse().ok().filter(|weight| *weight <= MAX_WEIGHT)
 }
 
-fn is_priority(text: &str) -> bool {
-    text.parse::<i32>().is_ok_and(|priority| priority.unsigned_abs() <= MAX_PRIORITY)
-}
-
 /// Returns the names in [`PREFERRED_NODES`].
 #[must_use]
 pub fn preferred_nodes(metadata: &ObjectMeta) -> Vec<String> {
@@ -193,72 +189,15 @@ fn parse_seconds(text: &str) -> Option<u32> {
 
 /// Validates an object's `fairlead.io/` annotations.
 pub fn validate(kind: Kind, metadata: &ObjectMeta, problems: &mut Vec<Invalid>) {
-    let supported: &[&str] = match kind {
-        Kind::Pod => &[WEIGHT, PRIORITY],
-        Kind::Service => &[
-            SLOW_START,
-            SCHEDULER,
-            OUTLIER_EJECTION,
-            CLOSE_ON_UNREADY,
-            LOAD_BALANCER_IPS,
-            ADDRESS_POOL,
-            ALLOW_SHARED_IP,
-            PATH_PROBES,
-            ACTIVE_ENDPOINTS,
-            PREFERRED_NODES,
-            MOVE_TO,
-        ],
-        Kind::Node => &[DRAIN],
-        Kind::Namespace => &[FAILOVER_PATIENCE, POLICY_MODE, POLICY_AUDIT],
-        _ => &[],
-    };
     for (key, value) in metadata.annotations.iter().filter(|(key, _)| key.starts_with(DOMAIN)) {
-        let field = format!("metadata.annotations[{key}]");
-        let problem = match key.as_str() {
-            other if !supported.contains(&other) => {
-                problems.push(Invalid::not_supported("metadata.annotations", key, supported));
-                continue;
-            }
-            WEIGHT if parse_weight(value).is_none() => "must be a whole number between 0 and 1000".to_owned(),
-            PRIORITY if !is_priority(value) => "must be a whole number between -1000 and 1000".to_owned(),
-            ACTIVE_ENDPOINTS if !matches!(value.as_str(), "tier" | "one" | "all") => {
-                "must be tier, one or all".to_owned()
-            }
-            PREFERRED_NODES => match preferred_nodes_problem(&preferred_nodes(metadata)) {
-                Some(problem) => format!("{problem}, separated by commas"),
-                None => continue,
-            },
-            MOVE_TO if !value.is_empty() && !names::is_dns1123_subdomain(value) => {
-                "must be the name of a node".to_owned()
-            }
-            SLOW_START if parse_slow_start(value).is_none() => {
-                "must be a duration such as 30s or 2m, at most 60m".to_owned()
-            }
-            SCHEDULER if Scheduler::from_name(value).is_none() => {
-                let names: Vec<&str> = Scheduler::ALL.iter().map(|(_, name)| *name).collect();
-                format!("must be one of {}", names.join(", "))
-            }
-            OUTLIER_EJECTION | CLOSE_ON_UNREADY | PATH_PROBES | POLICY_AUDIT if value != "true" && value != "false" => {
-                "must be \"true\" or \"false\"".to_owned()
-            }
-            LOAD_BALANCER_IPS if pool::parse_load_balancer_ips(value).is_none() => {
-                "must be an IP address, or an IPv4 and an IPv6 address separated by a comma".to_owned()
-            }
-            ADDRESS_POOL if !names::is_dns1123_subdomain(value) => "must be the name of an AddressPool".to_owned(),
-            ALLOW_SHARED_IP if value.is_empty() || value.len() > MAX_SHARING_KEY_BYTES => {
-                format!("must be a sharing key of 1 to {MAX_SHARING_KEY_BYTES} bytes")
-            }
-            FAILOVER_PATIENCE | POLICY_MODE if metadata.name != SETTINGS_NAMESPACE => {
-                format!("applies to the whole cluster; set it on the namespace {SETTINGS_NAMESPACE}")
-            }
-            FAILOVER_PATIENCE if parse_failover_patience(value).is_none() => {
-                format!("must be a whole number of seconds such as 5s, at most {MAX_PATIENCE_SECONDS}s")
-            }
-            POLICY_MODE if PolicyMode::from_name(value).is_none() => "must be off, audit or enforce".to_owned(),
-            DRAIN if value != "true" => "must be \"true\"; remove the annotation to stop draining".to_owned(),
-            _ => continue,
+        let Some(annotation) = table::find(kind, key) else {
+            let supported: Vec<&str> = table::of_kind(kind).map(|annotation| annotation.name).collect();
+            problems.push(Invalid::not_supported("metadata.annotations", key, &supported));
+            continue;
         };
-        problems.push(Invalid::invalid(field, value, &problem));
+        if let Err(problem) = (annotation.validate)(value, metadata) {
+            problems.push(Invalid::invalid(format!("metadata.annotations[{key}]"), value, &problem));
+        }
     }
 }
 

@@ -9,11 +9,8 @@
 use crate::ranges::Cidrs;
 use crate::{access, slices};
 use fairlead_proto::internal::v1::{InitCluster, command};
-use fairlead_proto::model::annotations::{
-    ACTIVE_ENDPOINTS, ADDRESS_POOL, ALLOW_SHARED_IP, CLOSE_ON_UNREADY, FAILOVER_PATIENCE, LOAD_BALANCER_IPS, MOVE_TO,
-    OUTLIER_EJECTION, PATH_PROBES, POLICY_AUDIT, POLICY_MODE, PREFERRED_NODES, PRIORITY,
-};
-use fairlead_proto::v1::{Endpoints, HostReport, Kind, Object, ObjectKey, Service};
+use fairlead_proto::model::annotations;
+use fairlead_proto::v1::{Endpoints, HostReport, Kind, Object, ObjectKey};
 
 #[cfg(not(without_compat))]
 #[doc(hidden)]
@@ -76,9 +73,19 @@ pub(crate) const PRIORITIES_VERSION: u32 = 20;
 pub const FALLBACKS_VERSION: u32 = 21;
 
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
-/// [`MACHINE_VERSION`] and adding a case here.
+/// [`MACHINE_VERSION`] and adding a case to `version_of_fields`. An annotation has its version in the table of annotations.
 #[must_use]
 pub fn required_version(command: &command::Kind) -> u32 {
+    version_of_fields(command).max(version_of_annotations(command))
+}
+
+fn version_of_annotations(command: &command::Kind) -> u32 {
+    let command::Kind::Put(put) = command else { return 1 };
+    let version = |object: &Object| annotations::internal::required_version(object.object_kind(), object.metadata());
+    put.object.as_deref().map_or(1, version)
+}
+
+fn version_of_fields(command: &command::Kind) -> u32 {
     if let Some(version) = written_kind(command).and_then(record_version) {
         return version;
     }
@@ -89,11 +96,6 @@ pub fn required_version(command: &command::Kind) -> u32 {
         command::Kind::ReportHost(host) if host.report.as_ref().is_some_and(|report| report.policy.is_some()) => {
             POLICY_VERSION
         }
-        // An older binary would reject the annotations as unknown.
-        command::Kind::Put(put) if put.object.as_deref().is_some_and(has_policy_annotation) => POLICY_VERSION,
-        command::Kind::Put(put) if put.object.as_deref().is_some_and(has_false_alarm_annotation) => {
-            FALSE_ALARMS_VERSION
-        }
         command::Kind::ConfigurePodNetwork(_) | command::Kind::ReleasePodRanges(_) => POD_NETWORK_VERSION,
         command::Kind::ReportHost(host) if host.report.as_ref().is_some_and(|report| report.pod_network.is_some()) => {
             POD_NETWORK_VERSION
@@ -103,8 +105,6 @@ pub fn required_version(command: &command::Kind) -> u32 {
         {
             POD_NETWORK_VERSION
         }
-        // An older binary would reject the annotation as unknown.
-        command::Kind::Put(put) if put.object.as_deref().is_some_and(has_close_annotation) => APPLICATIONS_VERSION,
         command::Kind::ReportAddresses(_) => TAKEOVER_VERSION,
         command::Kind::ReportHost(host) if host.report.as_ref().is_some_and(has_takeover_fields) => TAKEOVER_VERSION,
         command::Kind::Put(put)
@@ -226,29 +226,8 @@ fn uses_priorities(object: &Object) -> bool {
     if let Some(spec) = object.as_address_pool().and_then(|pool| pool.spec.as_ref()) {
         return spec.single_owner || !spec.preferred_nodes.is_empty();
     }
-    if let Some(record) = object.as_endpoints() {
-        return record.endpoints.iter().any(|endpoint| endpoint.standby || endpoint.priority != 0);
-    }
-    let names = [PRIORITY, ACTIVE_ENDPOINTS, PREFERRED_NODES, MOVE_TO];
-    names.iter().any(|name| object.metadata().annotations.contains_key(*name))
-}
-
-fn has_policy_annotation(object: &Object) -> bool {
-    let has = |name: &str| object.metadata().annotations.contains_key(name);
-    object.object_kind() == Kind::Namespace && (has(POLICY_MODE) || has(POLICY_AUDIT))
-}
-
-fn has_false_alarm_annotation(object: &Object) -> bool {
-    let name = match object.object_kind() {
-        Kind::Service => PATH_PROBES,
-        Kind::Namespace => FAILOVER_PATIENCE,
-        _ => return false,
-    };
-    object.metadata().annotations.contains_key(name)
-}
-
-fn has_close_annotation(object: &Object) -> bool {
-    object.as_service().is_some() && object.metadata().annotations.contains_key(CLOSE_ON_UNREADY)
+    let Some(record) = object.as_endpoints() else { return false };
+    record.endpoints.iter().any(|endpoint| endpoint.standby || endpoint.priority != 0)
 }
 
 fn has_takeover_fields(report: &HostReport) -> bool {
@@ -258,21 +237,14 @@ fn has_takeover_fields(report: &HostReport) -> bool {
 fn uses_failover(command: &command::Kind) -> bool {
     match command {
         command::Kind::Put(put) => put.object.as_deref().is_some_and(|object| {
-            object.as_address_pool().is_some() || object.as_service().is_some_and(has_failover_fields)
+            object.as_address_pool().is_some()
+                || object.as_service().is_some_and(|service| !service.assignments.is_empty())
         }),
         command::Kind::Delete(delete) => delete.key.as_ref().is_some_and(|key| key.kind() == Kind::AddressPool),
         command::Kind::ReportHost(host) => host.report.as_ref().is_some_and(|report| report.failover.is_some()),
         command::Kind::ExpireNode(expire) => expire.outage != 0 || !expire.witnesses.is_empty(),
         _ => false,
     }
-}
-
-/// Returns true if an older binary would drop a field of the Service, or reject one of its annotations as unknown.
-fn has_failover_fields(service: &Service) -> bool {
-    let mut names = service.metadata.iter().flat_map(|metadata| metadata.annotations.keys());
-    !service.assignments.is_empty()
-        || names
-            .any(|name| matches!(name.as_str(), OUTLIER_EJECTION | LOAD_BALANCER_IPS | ADDRESS_POOL | ALLOW_SHARED_IP))
 }
 
 fn is_dual_stack(init: &InitCluster) -> bool {
@@ -400,18 +372,18 @@ mod tests {
     }
 
     #[test]
-    fn close_on_unready_requires_version_16() {
-        use crate::fixtures::{put_with, service};
-        let mut world = World::new();
-        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 15 }));
-        let put = || {
-            let mut object: Object = service("web").into();
-            object.metadata_mut().unwrap().annotations.insert(CLOSE_ON_UNREADY.into(), "true".into());
-            put_with(object, None)
+    fn annotation_requires_the_version_that_introduced_it() {
+        let service = |names: &[&str]| {
+            let annotations = names.iter().map(|name| (format!("fairlead.io/{name}"), "true".to_owned())).collect();
+            let metadata = fairlead_proto::v1::ObjectMeta { annotations, ..Default::default() };
+            let service = fairlead_proto::v1::Service { metadata: Some(metadata), ..Default::default() };
+            required_version(&crate::fixtures::create_command(service.into()))
         };
-        assert_eq!(world.run(put()).outcome.rejection.unwrap().code(), Code::Unsupported);
-        world.run(command::Kind::SetMachineVersion(SetMachineVersion { version: 16 }));
-        assert_eq!(world.run(put()).outcome.rejection, None);
+        assert_eq!(service(&["slow-start"]), 1);
+        assert_eq!(service(&["outlier-ejection"]), FAILOVER_VERSION);
+        assert_eq!(service(&["close-on-unready"]), APPLICATIONS_VERSION);
+        assert_eq!(service(&["path-probes", "address-pool"]), FALSE_ALARMS_VERSION);
+        assert_eq!(service(&["move-to"]), PRIORITIES_VERSION);
     }
 
     #[test]
