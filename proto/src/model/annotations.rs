@@ -251,6 +251,9 @@ mod tests {
             (Kind::Service, LOAD_BALANCER_IPS, "2001:db8::1, 192.0.2.200"),
             (Kind::Service, ADDRESS_POOL, "lan"),
             (Kind::Service, ALLOW_SHARED_IP, "DNS over TCP and UDP"),
+            (Kind::Service, internal::CONNECTION_RETRIES, "false"),
+            (Kind::Service, internal::WAIT_FOR_ENDPOINT, "0s"),
+            (Kind::Service, internal::WAIT_FOR_ENDPOINT, "30s"),
             (Kind::Node, DRAIN, "true"),
             (Kind::Service, "example.com/weight", "heavy"),
         ] {
@@ -285,6 +288,10 @@ mod tests {
             (Kind::Service, WEIGHT, "1"),
             (Kind::Pod, "fairlead.io/wieght", "1"),
             (Kind::Node, SCHEDULER, "rr"),
+            (Kind::Service, internal::CONNECTION_RETRIES, "3"),
+            (Kind::Service, internal::WAIT_FOR_ENDPOINT, "10"),
+            (Kind::Service, internal::WAIT_FOR_ENDPOINT, "31s"),
+            (Kind::Service, internal::WAIT_FOR_ENDPOINT, "1m"),
             (Kind::Node, DRAIN, "false"),
             (Kind::Pod, DRAIN, "true"),
         ] {

@@ -18,7 +18,7 @@ pub use crate::compat::version::*;
 
 /// The newest machine version that this binary supports. A member whose `State::machine_version` is higher cannot
 /// interpret the log and must stop.
-pub const MACHINE_VERSION: u32 = 21;
+pub const MACHINE_VERSION: u32 = 22;
 
 /// The machine version from which host networks are taken into account: host reports are stored, allocation avoids the
 /// networks and addresses of hosts, pods follow their node's address, a port's `hostIP` selects its `hostPort`, and
@@ -71,6 +71,10 @@ pub(crate) const PRIORITIES_VERSION: u32 = 20;
 /// address has successors, an address with a single owner goes to a node that has an address hook, and a Service keeps its
 /// address while it waits for another.
 pub const FALLBACKS_VERSION: u32 = 21;
+
+/// The machine version from which Services have annotations for connection retries, and an unfit node stays a successor
+/// of last resort.
+pub(crate) const RETRIES_VERSION: u32 = 22;
 
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
 /// [`MACHINE_VERSION`] and adding a case to `version_of_fields`. An annotation has its version in the table of annotations.
@@ -384,6 +388,8 @@ mod tests {
         assert_eq!(service(&["close-on-unready"]), APPLICATIONS_VERSION);
         assert_eq!(service(&["path-probes", "address-pool"]), FALSE_ALARMS_VERSION);
         assert_eq!(service(&["move-to"]), PRIORITIES_VERSION);
+        assert_eq!(service(&["connection-retries"]), RETRIES_VERSION);
+        assert_eq!(service(&["wait-for-endpoint"]), RETRIES_VERSION);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! The table of all `fairlead.io/` annotations that users may set. Admission and the state machine both read it.
 
+use super::internal::{CONNECTION_RETRIES, MAX_WAIT_SECONDS, WAIT_FOR_ENDPOINT, parse_wait};
 use super::{
     ACTIVE_ENDPOINTS, ADDRESS_POOL, ALLOW_SHARED_IP, CLOSE_ON_UNREADY, DRAIN, FAILOVER_PATIENCE, LOAD_BALANCER_IPS,
     MAX_PATIENCE_SECONDS, MOVE_TO, OUTLIER_EJECTION, PATH_PROBES, POLICY_AUDIT, POLICY_MODE, PREFERRED_NODES, PRIORITY,
@@ -42,6 +43,8 @@ const ANNOTATIONS: &[Annotation] = &[
     Annotation { name: ACTIVE_ENDPOINTS, kind: Kind::Service, version: 20, validate: active_endpoints },
     Annotation { name: PREFERRED_NODES, kind: Kind::Service, version: 20, validate: node_list },
     Annotation { name: MOVE_TO, kind: Kind::Service, version: 20, validate: optional_node },
+    Annotation { name: CONNECTION_RETRIES, kind: Kind::Service, version: 22, validate: boolean },
+    Annotation { name: WAIT_FOR_ENDPOINT, kind: Kind::Service, version: 22, validate: wait },
     Annotation { name: DRAIN, kind: Kind::Node, version: 1, validate: drain },
     Annotation { name: FAILOVER_PATIENCE, kind: Kind::Namespace, version: 18, validate: patience },
     Annotation { name: POLICY_MODE, kind: Kind::Namespace, version: 19, validate: policy_mode },
@@ -109,6 +112,11 @@ fn node_list(_: &str, metadata: &ObjectMeta) -> Validation {
 
 fn optional_node(value: &str, _: &ObjectMeta) -> Validation {
     require(value.is_empty() || names::is_dns1123_subdomain(value), "must be the name of a node")
+}
+
+fn wait(value: &str, _: &ObjectMeta) -> Validation {
+    let problem = format!("must be a whole number of seconds such as 10s, at most {MAX_WAIT_SECONDS}s");
+    require(parse_wait(value).is_some(), &problem)
 }
 
 fn drain(value: &str, _: &ObjectMeta) -> Validation {
