@@ -17,6 +17,7 @@ impl TrafficFigures {
         self.refused = self.refused.saturating_add(other.refused);
         self.unanswered = self.unanswered.saturating_add(other.unanswered);
         self.denied = self.denied.saturating_add(other.denied);
+        self.retried = self.retried.saturating_add(other.retried);
         self.connections_per_second += other.connections_per_second;
         self.failures_per_second += other.failures_per_second;
     }

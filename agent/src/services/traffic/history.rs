@@ -93,6 +93,7 @@ fn figures(Counts { connections, refused, unanswered, denied }: Counts, duration
         refused,
         unanswered,
         denied,
+        retried: 0,
         connections_per_second: connections as f64 / seconds,
         failures_per_second: (refused + unanswered) as f64 / seconds,
     }
