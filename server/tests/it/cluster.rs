@@ -67,10 +67,24 @@ impl RunningMember {
 impl Cluster {
     pub async fn start(count: usize, snapshot_entries: u64) -> Self {
         let mut cluster = Self::prepare(count, snapshot_entries);
-        // Start them concurrently, because each waits for a quorum.
-        let starting = (0..count).map(|index| RunningMember::start(cluster.config(index)));
-        cluster.members = futures::future::join_all(starting).await.into_iter().map(Some).collect();
+        cluster.start_all().await;
         cluster
+    }
+
+    /// Starts all members, and waits until each has applied the entry that initializes the cluster.
+    ///
+    /// The API holds a client's writes until then. These tests propose directly, so their first write could otherwise
+    /// come before the built-in namespaces.
+    pub async fn start_all(&mut self) {
+        // Start them concurrently, because each waits for a quorum.
+        let starting = (0..self.members.len()).map(|index| RunningMember::start(self.config(index)));
+        self.members = futures::future::join_all(starting).await.into_iter().map(Some).collect();
+        for running in self.members.iter().flatten() {
+            let mut snapshots = running.consensus.subscribe();
+            let initialized = snapshots.wait_for(|snapshot| !snapshot.state.settings().cluster_id.is_empty());
+            let in_time = tokio::time::timeout(Duration::from_secs(30), initialized).await;
+            assert!(in_time.is_ok_and(|result| result.is_ok()), "the cluster was not initialized");
+        }
     }
 
     pub fn prepare(count: usize, snapshot_entries: u64) -> Self {

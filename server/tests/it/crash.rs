@@ -25,8 +25,7 @@ async fn run_workload(data_dir: PathBuf, members: &str) {
     let peers = members.split(',').map(|member| member.split_once('=').unwrap());
     let peers = peers.map(|(name, address)| (name.to_owned(), address.to_owned())).collect();
     let mut cluster = Cluster::in_dir(data_dir, peers, SNAPSHOT_ENTRIES);
-    let started = (0..3).map(|index| crate::cluster::RunningMember::start(cluster.config(index)));
-    cluster.members = futures::future::join_all(started).await.into_iter().map(Some).collect();
+    cluster.start_all().await;
     for round in 0..ROUNDS {
         let leader = cluster.leader().await;
         let follower = (leader + 1) % 3;
@@ -63,8 +62,7 @@ async fn crash_and_verify(test: &str, point: Point, nth: u64) {
     );
     let acknowledged: Vec<&str> = stdout.lines().filter_map(|line| line.strip_prefix("acknowledged ")).collect();
 
-    let started = (0..3).map(|index| crate::cluster::RunningMember::start(cluster.config(index)));
-    cluster.members = futures::future::join_all(started).await.into_iter().map(Some).collect();
+    cluster.start_all().await;
     assert_eq!(cluster.create_namespace(1, "after").await.rejection, None, "{point:?} {nth}");
     for index in 0..3 {
         let names = cluster.namespace_names(index).await;

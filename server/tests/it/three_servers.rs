@@ -1,7 +1,7 @@
 //! Tests of a three-member in-process cluster: writes through any member, failover, restarts and snapshots.
 
 use crate::cluster::{Cluster, RunningMember, StubPeerApi, create_namespace_command};
-use fairlead_proto::internal::v1::{Delete, InitCluster, command};
+use fairlead_proto::internal::v1::{Delete, command};
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::objects_server::Objects as _;
 use fairlead_proto::v1::{
@@ -159,16 +159,6 @@ async fn watch_from_future_revision_waits_for_it() {
 #[tokio::test(flavor = "multi_thread")]
 async fn apply_is_not_rejected_by_stale_state_of_lagging_member() {
     let cluster = Cluster::start(3, 1_000).await;
-    let init = InitCluster {
-        cluster_id: "cluster".into(),
-        service_cidr: "10.96.0.0/16".into(),
-        node_port_first: 30_000,
-        node_port_last: 32_767,
-        uids: vec!["uid-default".into(), "uid-kube-system".into()],
-        machine_version: 0,
-    };
-    let outcome = cluster.member(0).propose(stamp(command::Kind::InitCluster(init), None)).await.unwrap();
-    assert_eq!(outcome.rejection, None);
     let apis = [cluster.objects_api(0), cluster.objects_api(1), cluster.objects_api(2)];
     for round in 0..60 {
         // The ClusterIP is immutable, so the apply fails if it is validated against the deleted Service.
