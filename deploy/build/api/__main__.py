@@ -30,7 +30,9 @@ def generate(release: Path) -> int:
 
 
 def check(tool: Path, current_directory: Path, release_directories: list[Path]) -> int:
-    current, releases = Api(current_directory), [Api(directory) for directory in release_directories]
+    # An internal export, too, must be needed by another crate.
+    current = Api(current_directory, with_internal=True)
+    releases = [Api(directory) for directory in release_directories]
     for directory, api in zip([*release_directories, current_directory], [*releases, current], strict=True):
         print(f"{directory.name}: {len(list(growth.names(api)))} exported items")
     new = growth.unreleased(current, releases)

@@ -36,15 +36,21 @@ def is_hidden(item: Json) -> bool:
     return {"other": "#[doc(hidden)]"} in item["attrs"]
 
 
+def is_internal(item: Json) -> bool:
+    """Returns whether an item is a module that only the workspace's own crates may use."""
+    return kind_of(item) == "module" and item["name"] == "internal" and is_hidden(item)
+
+
 def is_generated(item: Json) -> bool:
     """Returns whether an item comes from a .proto file, for which protobuf's rules apply."""
     return "/out/" in (item["span"] or {}).get("filename", "")
 
 
 class Api:
-    """The libraries of one version."""
+    """The libraries of one version. Their `internal` modules promise nothing, and are left out by default."""
 
-    def __init__(self, directory: Path) -> None:
+    def __init__(self, directory: Path, with_internal: bool = False) -> None:
+        self._with_internal = with_internal
         self.crates: dict[str, Json] = {
             path.stem: json.loads(path.read_text(encoding="utf-8")) for path in sorted(directory.glob("fairlead*.json"))
         }
@@ -86,6 +92,8 @@ class Api:
 
     def _add(self, item_id: ItemId, path: str, hidden: bool) -> None:
         item = self.item(*item_id)
+        if is_internal(item) and not self._with_internal:
+            return
         hidden = hidden or is_hidden(item)
         export = self.exports.setdefault(item_id, Export(item_id[0], item))
         (export.hidden_paths if hidden else export.paths).append(path)
