@@ -6,15 +6,14 @@
 //!
 //! Invariant: a connection to an endpoint that is ready, or whose host may return, is never selected.
 
+use crate::endpoint_state::{Disguise, EndpointState, Level};
 use crate::flows::{Frontend, bindings};
 use crate::service::{Protocol, plan_frontends, plan_ports, target_address};
 use crate::{Family, NodeFacts};
 use fairlead_proto::model::annotations::CLOSE_ON_UNREADY;
 use fairlead_proto::model::assignment;
 use fairlead_proto::v1::Endpoint;
-use fairlead_proto::view::{
-    EndpointId, EndpointList, NamespacedName, PersistentMap, ServiceView, endpoint_id, is_unreachable,
-};
+use fairlead_proto::view::{EndpointId, EndpointList, NamespacedName, PersistentMap, ServiceView, endpoint_id};
 use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -57,15 +56,16 @@ impl ClosingServices {
         let closing = self.services.entry(name.clone()).or_default();
         let previous = std::mem::replace(&mut closing.endpoints, service.endpoints.clone());
         for change in service.endpoints.changes_since(&previous) {
-            for (endpoint, sign) in change.signed().filter(|(endpoint, _)| is_unreachable(endpoint)) {
-                closing.unreachable.add_to_count(endpoint.node_name.clone(), sign);
+            for (endpoint, sign) in change.signed() {
+                if EndpointState::of(endpoint).is_unreachable() {
+                    closing.unreachable.add_to_count(endpoint.node_name.clone(), sign);
+                }
             }
-            let remains = |old: &Endpoint| change.new.as_ref().is_some_and(|new| !new.lost && new.ports == old.ports);
-            let Some(old) = change.old.as_ref().filter(|old| !old.lost && !remains(old)) else { continue };
-            // The Service may still have an endpoint of this name. No pod's name starts with a slash.
-            let pod_name = format!("/{}", old.pod_name);
-            // An empty host name also removes the mark of an unreachable endpoint, which would keep it in use.
-            let departed = Endpoint { pod_name, ready: false, serving: false, hostname: String::new(), ..old.clone() };
+            let is_lost = |endpoint: &Endpoint| EndpointState::of(endpoint).is_lost();
+            let remains =
+                |old: &Endpoint| change.new.as_ref().is_some_and(|new| !is_lost(new) && new.ports == old.ports);
+            let Some(old) = change.old.as_ref().filter(|old| !is_lost(old) && !remains(old)) else { continue };
+            let departed = Disguise::Departed.apply(old.clone());
             closing.departed.insert(endpoint_id(&departed), (now_ms + LINGER_MS, departed));
             self.expiries.insert((now_ms + LINGER_MS, name.clone()));
         }
@@ -131,12 +131,18 @@ pub fn closed_endpoints_with(
 ) -> ClosedEndpoints {
     let item = service.item();
     let endpoints: Vec<Endpoint> = service.endpoints.values().collect();
-    let is_backup = |endpoint: &Endpoint| endpoint.backup_priority().is_some() && !is_unreachable(endpoint);
+    let is_ready = |endpoint: &Endpoint| EndpointState::of(endpoint).is_ready();
+    let is_backup = |endpoint: &Endpoint| {
+        let state = EndpointState::of(endpoint);
+        state.is_in_service() && state.level() != Level::Active
+    };
     // Clients that have nowhere else to go may as well wait for a dead host.
-    let has_replacement = endpoints.iter().any(|endpoint| endpoint.ready || is_backup(endpoint));
-    let is_awaited =
-        |endpoint: &Endpoint| is_unreachable(endpoint) && !(has_replacement && is_dead(&endpoint.node_name));
-    let spared: Vec<&Endpoint> = endpoints.iter().filter(|endpoint| endpoint.ready || is_awaited(endpoint)).collect();
+    let has_replacement = endpoints.iter().any(|endpoint| is_ready(endpoint) || is_backup(endpoint));
+    let is_awaited = |endpoint: &Endpoint| {
+        EndpointState::of(endpoint).is_unreachable() && !(has_replacement && is_dead(&endpoint.node_name))
+    };
+    let spared: Vec<&Endpoint> =
+        endpoints.iter().filter(|endpoint| is_ready(endpoint) || is_awaited(endpoint)).collect();
     // The `Local` policy always has this node's backups, but they are in service only if clients are meant to come here.
     let has_clients =
         item.internal_local || assignment::from_item(&item).iter().any(|it| it.nodes.contains(&facts.node_name));

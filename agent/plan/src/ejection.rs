@@ -8,6 +8,7 @@
 //! - If all endpoints of a policy are failing, it keeps them, because the probes may be wrong.
 
 use crate::eligibility::Tier;
+use crate::endpoint_state::{Disguise, EndpointState};
 use crate::service::{Protocol, node_port, parse_addresses, target_address};
 use crate::service_index::{PortIndex, ServiceIndex};
 use crate::{Family, NodeFacts};
@@ -281,16 +282,11 @@ pub fn eject(service: &ServiceView, ejected: &[EjectedEndpoint], facts: &NodeFac
             // Readiness and weight apply to all ports of an endpoint, so the port moves to a copy. No pod has a slash
             // in its name.
             let ports = endpoint.ports.extract_if(.., |candidate| candidate.name == port.name).collect();
-            let mut copy =
-                Endpoint { ports, pod_name: format!("{}/{}", endpoint.pod_name, port.name), ..endpoint.clone() };
-            if *is_last_local && endpoint.ready {
-                // A terminating endpoint is chosen only by a policy that has no ready one.
-                (copy.ready, copy.serving, copy.terminating) = (false, true, true);
-            } else {
-                copy.weight = Some(0);
-            }
+            let copy = Endpoint { ports, pod_name: format!("{}/{}", endpoint.pod_name, port.name), ..endpoint.clone() };
+            let stays_local = *is_last_local && EndpointState::of(&endpoint).is_ready();
+            let disguise = if stays_local { Disguise::EjectedLastLocal } else { Disguise::Ejected };
             adjusted.endpoints.insert(&endpoint);
-            adjusted.endpoints.insert(&copy);
+            adjusted.endpoints.insert(&disguise.apply(copy));
         }
     }
     adjusted

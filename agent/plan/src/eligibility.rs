@@ -4,30 +4,9 @@
 //! traffic distribution). Backup endpoints come between the ready and the terminating ones, and those on unreachable
 //! hosts last.
 
+use crate::endpoint_state::{EndpointState, Level, Rank};
 use crate::protocol::Protocol;
 use fairlead_proto::v1::Endpoint;
-use fairlead_proto::view::is_unreachable;
-
-/// Whether an endpoint may get new connections.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Rank {
-    Unusable,
-    /// Its host does not respond, but may merely have paused. Waiting for it is better than being refused.
-    Unreachable,
-    /// Terminating but still serving. Such endpoints are used only if none is ready.
-    Fallback,
-    /// On standby because of its priority.
-    Backup,
-    Ready,
-}
-
-/// Orders the endpoints of one tier. Only the highest level that it has is used.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Level {
-    /// On standby, with this priority.
-    Standby(i32),
-    Active,
-}
 
 /// What selection needs to know about an endpoint. Of the host-network pods that share an address and port, the
 /// greatest counts.
@@ -45,23 +24,14 @@ pub(crate) struct Eligibility {
 impl Eligibility {
     /// Classifies `endpoint` for a port of `protocol`, as seen from `node` in `zone`.
     pub fn new(endpoint: &Endpoint, protocol: Protocol, node: &str, zone: &str) -> Self {
-        let weight = endpoint.weight.unwrap_or(1);
-        let level = endpoint.backup_priority().map_or(Level::Active, Level::Standby);
-        let rank = match weight {
-            1.. if endpoint.ready => Rank::Ready,
-            1.. if endpoint.serving && endpoint.terminating => Rank::Fallback,
-            1.. if is_unreachable(endpoint) => Rank::Unreachable,
-            1.. if level != Level::Active && endpoint.terminating => Rank::Fallback,
-            1.. if level != Level::Active => Rank::Backup,
-            _ => Rank::Unusable,
-        };
+        let state = EndpointState::of(endpoint);
         Self {
-            rank,
-            level,
+            rank: state.rank(),
+            level: state.level(),
             is_on_node: endpoint.node_name == node,
             is_in_zone: !zone.is_empty() && endpoint.zone == zone,
-            keeps_connections: !endpoint.lost && (endpoint.serving || protocol == Protocol::Tcp),
-            weight,
+            keeps_connections: !state.is_lost() && (state.is_serving() || protocol == Protocol::Tcp),
+            weight: state.weight(),
         }
     }
 }
@@ -124,4 +94,43 @@ impl Tier {
             Self::Unreachable => endpoint.rank == Rank::Unreachable,
         }
     }
+}
+
+/// Returns the `candidates` that get new connections: those at the highest level of the first of `tiers` that has any.
+pub(crate) fn select<T>(
+    candidates: impl Iterator<Item = (T, Eligibility)> + Clone,
+    tiers: &[Tier],
+) -> impl Iterator<Item = (T, Eligibility)> {
+    let best = tiers.iter().find_map(|tier| {
+        let members = candidates.clone().filter(|(_, endpoint)| tier.includes(endpoint));
+        let highest = members.map(|(_, endpoint)| endpoint.level).max()?;
+        Some((*tier, highest))
+    });
+    candidates.filter(move |(_, endpoint)| {
+        best.is_some_and(|(tier, level)| tier.includes(endpoint) && endpoint.level == level)
+    })
+}
+
+/// The endpoints that a traffic policy may choose from.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Scope<'a> {
+    /// All of them, as under the `Cluster` policy.
+    Cluster,
+    /// Those on this node, as under the `Local` policy.
+    Node(&'a str),
+}
+
+/// Returns the `endpoints` to which the rules send new connections. They must serve the same port in the same family,
+/// and can be from the API or from a view.
+///
+/// A traffic distribution narrows the result further on each node, but never to nothing.
+#[must_use]
+pub fn chosen_endpoints<'a>(endpoints: &[&'a Endpoint], scope: Scope<'_>) -> Vec<&'a Endpoint> {
+    let (tiers, node) = match scope {
+        Scope::Cluster => (Tier::CLUSTER, ""),
+        Scope::Node(node) => (Tier::LOCAL, node),
+    };
+    // The protocol matters only to established connections, and the zone only to a traffic distribution.
+    let candidates = endpoints.iter().map(|endpoint| (*endpoint, Eligibility::new(endpoint, Protocol::Tcp, node, "")));
+    select(candidates, tiers).map(|(endpoint, _)| endpoint).collect()
 }

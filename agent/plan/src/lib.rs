@@ -10,6 +10,7 @@ pub mod closing;
 mod compat;
 pub mod ejection;
 mod eligibility;
+mod endpoint_state;
 // Unlike the rest of `compat`, every build needs this.
 #[path = "compat/extensions.rs"]
 mod extensions;
@@ -19,6 +20,8 @@ mod first_choice;
 pub mod flows;
 mod hash;
 pub mod host;
+#[doc(hidden)]
+pub mod internal;
 pub mod iptables;
 pub mod ipvs;
 pub mod nftables;

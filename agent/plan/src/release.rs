@@ -8,6 +8,7 @@
 //! Invariants: a released endpoint never gets a new connection, and one that rejoins the Service is treated like any
 //! other endpoint.
 
+use crate::endpoint_state::Disguise;
 use fairlead_proto::v1::Endpoint;
 use fairlead_proto::view::{EndpointId, EndpointList, NamespacedName, ServiceView, endpoint_id};
 use std::borrow::Cow;
@@ -49,8 +50,7 @@ impl ReleasedEndpoints {
     /// Records newly released endpoints. `now_ms` is measured from an arbitrary fixed instant.
     pub fn record(&mut self, released: &[(NamespacedName, Endpoint)], now_ms: u64) {
         for (name, endpoint) in released {
-            // Marked as not serving, so that UDP and SCTP flows are deleted: they might otherwise never end.
-            let released = Endpoint { ready: false, serving: false, weight: Some(0), ..endpoint.clone() };
+            let released = Disguise::Released.apply(endpoint.clone());
             let expires_at_ms = now_ms + LINGER_MS;
             let (service, id) = (self.services.entry(name.clone()).or_default(), endpoint_id(endpoint));
             service.endpoints.insert(&released);

@@ -2,7 +2,8 @@
 //!
 //! Invalid input, such as port 0 or an unparsable address, is skipped.
 
-use crate::eligibility::{Eligibility, Rank, Tier};
+use crate::eligibility::{Eligibility, Tier, select};
+use crate::endpoint_state::Rank;
 pub use crate::protocol::Protocol;
 use crate::{Family, NodeFacts};
 use fairlead_proto::model::annotations::{self, Scheduler};
@@ -208,13 +209,9 @@ pub(crate) fn policy_tiers(plan: &PortPlan, item: &ServiceItem) -> [&'static [Ti
 
 /// Returns the endpoints of the first of `tiers` that has any.
 fn select_backends(endpoints: &BTreeMap<SocketAddr, Eligibility>, tiers: &[Tier]) -> Vec<Backend> {
-    let members = |tier: &Tier| -> Vec<Backend> {
-        let members = endpoints.iter().filter(|(_, endpoint)| tier.includes(endpoint));
-        let highest = members.clone().map(|(_, endpoint)| endpoint.level).max();
-        let members = members.filter(|(_, endpoint)| Some(endpoint.level) == highest);
-        members.map(|(address, endpoint)| Backend { address: *address, weight: endpoint.weight }).collect()
-    };
-    let mut backends = tiers.iter().map(members).find(|backends| !backends.is_empty()).unwrap_or_default();
+    let candidates = endpoints.iter().map(|(address, endpoint)| (*address, *endpoint));
+    let mut backends: Vec<Backend> =
+        select(candidates, tiers).map(|(address, endpoint)| Backend { address, weight: endpoint.weight }).collect();
     // These lists are numerous and long-lived, so spare capacity adds up.
     backends.shrink_to_fit();
     backends

@@ -5,7 +5,8 @@
 //!
 //! Invariant: an index does not depend on the sequence of updates that led to it.
 
-use crate::eligibility::{Eligibility, Level, Tier};
+use crate::eligibility::{Eligibility, Tier};
+use crate::endpoint_state::Level;
 use crate::service::{Protocol, target_address};
 use crate::{Family, HostFacts, NodeFacts};
 use fairlead_proto::v1::{Endpoint, ServicePort};

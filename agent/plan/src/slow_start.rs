@@ -8,6 +8,7 @@
 //! - An endpoint that changes or advances a step costs O(log n). Time must not go backwards.
 //! - Endpoints that are all at the same step have the same relative weights as without slow start.
 
+use crate::endpoint_state::EndpointState;
 use crate::service::{is_large, slow_start_seconds};
 use fairlead_proto::v1::Endpoint;
 use fairlead_proto::view::{EndpointId, EndpointList, NamespacedName, ServiceView, endpoint_id};
@@ -58,7 +59,9 @@ impl SlowStartTracker {
         let old = std::mem::replace(&mut ramp.observed, service.endpoints.clone());
         for change in service.endpoints.changes_since(&old) {
             let Some(id) = change.new.as_ref().or(change.old.as_ref()).map(endpoint_id) else { continue };
-            let is_ready = |endpoint: &Option<Endpoint>| endpoint.as_ref().is_some_and(|endpoint| endpoint.ready);
+            let is_ready = |endpoint: &Option<Endpoint>| {
+                endpoint.as_ref().map(EndpointState::of).is_some_and(EndpointState::is_ready)
+            };
             let since = match (is_ready(&change.old), is_ready(&change.new)) {
                 (false, true) if !is_first => Some(now_ms),
                 (true, true) => ramp.since(&id),
@@ -189,7 +192,10 @@ impl Ramp {
 /// Copies one endpoint with its weight multiplied by `step`, or removes it if `from` does not have it.
 fn copy_weighted(from: &EndpointList, to: &mut EndpointList, id: &EndpointId, step: u32) {
     match from.get(id) {
-        Some(endpoint) => to.insert(&Endpoint { weight: Some(endpoint.weight.unwrap_or(1) * step), ..endpoint }),
+        Some(endpoint) => {
+            let weight = Some(EndpointState::of(&endpoint).weight() * step);
+            to.insert(&Endpoint { weight, ..endpoint })
+        }
         None => to.remove(id),
     };
 }

@@ -1,9 +1,10 @@
 //! Tracks what the Services require of this host besides rules, updated one Service at a time. Pure.
 
+use crate::plan::internal::EndpointState;
 use crate::plan::service::{Protocol, is_large, serves_dns};
 use crate::plan::{Family, NodeFacts};
 use fairlead_proto::v1::ServiceItem;
-use fairlead_proto::view::{EndpointList, NamespacedName, PersistentMap, ServiceView, is_unreachable};
+use fairlead_proto::view::{EndpointList, NamespacedName, PersistentMap, ServiceView};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
@@ -156,6 +157,7 @@ impl Targets {
         for change in endpoints.changes_since(&self.endpoints) {
             for (endpoint, sign) in change.signed() {
                 let Ok(ip) = endpoint.address.parse::<IpAddr>() else { continue };
+                let state = EndpointState::of(endpoint);
                 if endpoint.node_name == facts.node_name && !facts.node_ips.contains(&ip) {
                     self.own_addresses.add_to_count(ip, sign);
                 }
@@ -165,7 +167,7 @@ impl Targets {
                     let address = SocketAddr::new(ip, port);
                     if facts.node_ips.contains(&ip) {
                         self.local.add_to_count((protocol, address), sign);
-                    } else if endpoint.ready || endpoint.backup_priority().is_some() || is_unreachable(endpoint) {
+                    } else if state.is_in_service() || state.is_unreachable() {
                         self.remote.entry((Family::from_ip(ip), protocol)).or_default().add_to_count(address, sign);
                     }
                 }

@@ -12,6 +12,7 @@ use crate::cluster::view::shared::{SharedView, Subscription};
 use crate::cluster::view::subscription::Interest;
 use crate::kernel::KernelError;
 use crate::kernel::linux::in_namespace;
+use crate::plan::internal::{EndpointState, Rank};
 use crate::services::reconcile::status::Progress;
 use axum::Router;
 use axum::extract::State;
@@ -54,6 +55,7 @@ struct ServiceHealth {
 }
 
 /// Returns a Service's health check port and its number of ready endpoints on `node`, or `None` if it has no such port.
+/// Those with weight 0 do not count, because the rules send them nothing.
 #[must_use]
 pub fn health_check_port(service: &ServiceView, node: &str) -> Option<(u16, usize)> {
     let request = Request::default().updated(service, node)?;
@@ -80,12 +82,13 @@ impl Request {
         for change in service.endpoints.changes_since(&self.endpoints) {
             for (endpoint, sign) in change.signed() {
                 let is_local = endpoint.node_name == node;
-                if endpoint.ready {
+                let rank = EndpointState::of(endpoint).rank();
+                if rank == Rank::Ready {
                     self.ready_nodes.add_to_count(endpoint.node_name.clone(), sign);
                 }
-                if is_local && endpoint.ready {
+                if is_local && rank == Rank::Ready {
                     self.local_ready.add_to_count(endpoint.address.clone(), sign);
-                } else if is_local && endpoint.backup_priority().is_some() && !endpoint.terminating {
+                } else if is_local && rank == Rank::Backup {
                     self.local_backups.add_to_count(endpoint.address.clone(), sign);
                 }
             }
@@ -308,6 +311,14 @@ async fn respond(
 mod tests {
     use super::*;
     use fairlead_proto::v1::{Endpoint, ServiceItem};
+
+    #[test]
+    fn does_not_count_an_endpoint_that_the_rules_leave_out() {
+        let item = ServiceItem { health_check_node_port: 31_000, ..ServiceItem::default() };
+        let endpoint = Endpoint { node_name: "here".into(), ready: true, weight: Some(0), ..Endpoint::default() };
+        let service = ServiceView::new(&item, [endpoint].into_iter().collect());
+        assert_eq!(health_check_port(&service, "here"), Some((31_000, 0)));
+    }
 
     #[test]
     fn counts_each_local_ready_address_once() {

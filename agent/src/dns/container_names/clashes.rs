@@ -1,6 +1,7 @@
 //! Finds the short names that containers share with Services, or with the containers of another project. Pure.
 
 use crate::host::conditions::{SERVICE_NAMES_VISIBLE, affecting, failing};
+use crate::plan::internal::EndpointState;
 use crate::pods::workload::containers::networks::NameSettings;
 use fairlead_proto::model::DEFAULT_NAMESPACE;
 use fairlead_proto::model::pod_network::ENGINE_NETWORK;
@@ -104,7 +105,8 @@ fn hidden_service(pods: &[&NameSettings], host: &HostSearch, view: &NodeView) ->
         let Some(service) = view.services.get(&name) else { continue };
         let addresses: BTreeSet<_> =
             containers.iter().flat_map(|it| it.pod_addresses()).map(|ip| ip.to_string()).collect();
-        if service.endpoints.values().any(|endpoint| endpoint.ready && !addresses.contains(&endpoint.address)) {
+        let mut ready = service.endpoints.values().filter(|endpoint| EndpointState::of(endpoint).is_ready());
+        if ready.any(|endpoint| !addresses.contains(&endpoint.address)) {
             hidden.push(name);
         }
     }

@@ -3,6 +3,7 @@
 use super::host::Connection;
 use super::ring::Successor;
 use crate::host::conditions::{affecting, failing, without_fix};
+use crate::plan::internal::EndpointState;
 use crate::plan::service::Protocol;
 use fairlead_proto::host_check::connect_to_endpoints;
 use fairlead_proto::model::annotations::allows_probes;
@@ -55,7 +56,7 @@ pub(super) fn endpoints_at<'a>(
 fn ready_tcp_ports(endpoints: &EndpointList, address: IpAddr) -> Vec<u16> {
     let mut ports = Vec::new();
     for endpoint in endpoints.with_ip(address) {
-        if !endpoint.ready {
+        if !EndpointState::of(&endpoint).is_ready() {
             continue;
         }
         for port in endpoint.ports {

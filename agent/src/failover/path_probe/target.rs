@@ -5,13 +5,12 @@ use super::verdict::Backends;
 use crate::load_balancer::announce::interfaces::Interfaces;
 use crate::load_balancer::announce::watched::WatchedAddress;
 use crate::packet::Mac;
+use crate::plan::internal::EndpointState;
 use crate::plan::service::{PortPlan, Protocol, plan_ports};
 use crate::plan::{Family, NodeFacts};
 use fairlead_proto::model::{annotations, assignment};
-use fairlead_proto::v1::{
-    AddressAssignment, Endpoint, NodeItem, PathKind, PathOutcome, PathResult, ServiceItem, UntestedReason,
-};
-use fairlead_proto::view::{NamespacedName, ServiceView, is_unreachable};
+use fairlead_proto::v1::{AddressAssignment, NodeItem, PathKind, PathOutcome, PathResult, ServiceItem, UntestedReason};
+use fairlead_proto::view::{NamespacedName, ServiceView};
 use ipnet::IpNet;
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -163,10 +162,7 @@ pub(super) fn list(
     let facts = other_facts.as_ref().unwrap_or(vantage.facts);
 
     // The rules keep the endpoints on unreachable hosts as a last resort, but their failure is no fault of a path.
-    let is_in_service =
-        |endpoint: &Endpoint| endpoint.ready || endpoint.serving || endpoint.backup_priority().is_some();
-    let has_live_endpoint =
-        service.endpoints.values().any(|endpoint| is_in_service(&endpoint) && !is_unreachable(&endpoint));
+    let has_live_endpoint = service.endpoints.values().any(|endpoint| EndpointState::of(&endpoint).is_in_service());
     let mut lister = Lister { name, item: &item, has_live_endpoint, scope, vantage, targets: Vec::new() };
     for family in Family::ALL {
         let ports = plan_ports(service, facts, &node.zone, family);

@@ -11,10 +11,11 @@
 
 use crate::cluster::host_table::Verdicts;
 use crate::plan::closing::ClosingServices;
+use crate::plan::internal::{Disguise, EndpointState};
 use crate::plan::release::ReleasedEndpoints;
 use crate::plan::slow_start::SlowStartTracker;
 use fairlead_proto::model::annotations::ACTIVE_ENDPOINTS;
-use fairlead_proto::view::{NamespacedName, NodeView, ServiceView, UNREACHABLE_HOSTNAME, ViewChanges, is_unreachable};
+use fairlead_proto::view::{NamespacedName, NodeView, ServiceView, ViewChanges};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 
@@ -93,13 +94,9 @@ impl Adjustments {
             return service;
         }
         let endpoints = service.endpoints.clone();
-        for mut endpoint in endpoints.on_nodes(|node| self.verdicts.silent.contains(node)) {
-            let is_usable = endpoint.ready || endpoint.serving || endpoint.backup_priority().is_some();
-            if is_usable && !is_unreachable(&endpoint) {
-                endpoint.ready = false;
-                endpoint.serving = false;
-                endpoint.hostname.push_str(UNREACHABLE_HOSTNAME);
-                service.to_mut().endpoints.insert(&endpoint);
+        for endpoint in endpoints.on_nodes(|node| self.verdicts.silent.contains(node)) {
+            if EndpointState::of(&endpoint).is_in_service() {
+                service.to_mut().endpoints.insert(&Disguise::SilentHost.apply(endpoint));
             }
         }
         self.add_recovered(service)
@@ -115,13 +112,10 @@ impl Adjustments {
             return service;
         }
         let endpoints = service.endpoints.clone();
-        for mut endpoint in endpoints.values() {
-            let is_unready = !endpoint.ready && !endpoint.terminating && endpoint.hostname.is_empty();
+        for endpoint in endpoints.values() {
             let pod = NamespacedName::new(&item.namespace, &endpoint.pod_name);
-            if is_unready && self.verdicts.ready_pods.contains(&pod) {
-                endpoint.serving = true;
-                endpoint.terminating = true;
-                service.to_mut().endpoints.insert(&endpoint);
+            if EndpointState::of(&endpoint).awaits_readiness() && self.verdicts.ready_pods.contains(&pod) {
+                service.to_mut().endpoints.insert(&Disguise::Recovered.apply(endpoint));
             }
         }
         service

@@ -2,6 +2,7 @@
 
 use super::tally::{Counts, Flow};
 use crate::plan::flows::Frontend;
+use crate::plan::internal::EndpointState;
 use crate::plan::service::{Protocol, serves_dns};
 use crate::plan::{Family, NodeFacts};
 use fairlead_proto::v1::ServiceItem;
@@ -244,7 +245,7 @@ impl Service {
 }
 
 fn has_ready(endpoints: &EndpointList) -> bool {
-    endpoints.values().any(|endpoint| endpoint.ready)
+    endpoints.values().any(|endpoint| EndpointState::of(&endpoint).is_ready())
 }
 
 fn parse_addresses(texts: &[String]) -> Vec<IpAddr> {

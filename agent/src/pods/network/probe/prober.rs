@@ -8,6 +8,7 @@ use super::transport::{Outcome, Target};
 use super::{Applied, Context, catcher};
 use crate::packet::echo::EchoSockets;
 use crate::plan::Family;
+use crate::plan::internal::EndpointState;
 use crate::pods::network::plan::{Intent, Plan, Tunnel};
 use crate::runtime::last_error::LastError;
 use fairlead_proto::v1::{HostCondition, HostConditionState};
@@ -324,7 +325,7 @@ fn served_cluster_ip(service: &ServiceView, node: &str, family: Family) -> Optio
     let mut endpoints = service.endpoints.values().take(SERVICES_CONSIDERED);
     let is_served = endpoints.any(|endpoint| {
         let is_usable =
-            endpoint.ready && endpoint.weight != Some(0) && (!item.internal_local || endpoint.node_name == node);
+            EndpointState::of(&endpoint).is_available() && (!item.internal_local || endpoint.node_name == node);
         let is_routable = in_family(&endpoint.address).is_some_and(|ip: IpAddr| !ip.is_loopback());
         is_usable && is_routable && endpoint.ports.iter().any(|own| own.name == port.name)
     });

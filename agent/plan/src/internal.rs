@@ -1,0 +1,4 @@
+//! What Fairlead's own crates need from this one. It is not offered to other programs, and can change in any release.
+
+pub use crate::eligibility::{Scope, chosen_endpoints};
+pub use crate::endpoint_state::{Disguise, EndpointState, Rank};
