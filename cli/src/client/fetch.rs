@@ -9,6 +9,7 @@ use crate::client::kinds::Resource;
 use crate::client::output::{DisplayObject, sorted_pairs, str_at};
 use crate::client::table::rows::{EndpointCount, TableContext};
 use crate::client::targets::Targets;
+use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
 use fairlead_proto::model::selector::LabelSelector;
@@ -216,7 +217,7 @@ impl Session {
             for object in self.list_stored(Resource::from_kind(Kind::Endpoints), &filter).await? {
                 let Some(record) = object.as_endpoints() else { continue };
                 let metadata = object.metadata();
-                let ready = record.endpoints.iter().filter(|endpoint| endpoint.ready || endpoint.is_backup()).count();
+                let ready = record.endpoints.iter().filter(|endpoint| EndpointState::of(endpoint).is_healthy()).count();
                 let count = EndpointCount { ready, total: record.endpoints.len(), revision: metadata.revision };
                 context.endpoints.insert((metadata.namespace.clone(), metadata.name.clone()), count);
             }

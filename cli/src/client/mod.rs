@@ -14,6 +14,8 @@ mod failure;
 mod fetch;
 mod files;
 #[cfg(test)]
+mod fixtures;
+#[cfg(test)]
 mod fuzz;
 mod installation;
 mod jsonpath;

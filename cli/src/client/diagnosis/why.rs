@@ -24,6 +24,7 @@ pub use facts::ServiceFacts;
 use crate::client::diagnosis::check::topic;
 use crate::client::diagnosis::findings::{Finding, Level};
 use crate::client::plural::counted;
+use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::convert::needs::needs_node_ports;
 use fairlead_proto::v1::{Endpoint, Pod, Service, ServicePort, int_or_string};
 use fairlead_server::machine::expansion::{is_oversized, port_weight};
@@ -165,7 +166,7 @@ impl<'a> ServiceChecks<'a> {
     }
 
     fn ready_endpoints(&self) -> impl Iterator<Item = &'a Endpoint> {
-        self.endpoints.iter().filter(|endpoint| endpoint.ready)
+        self.endpoints.iter().filter(|endpoint| EndpointState::of(endpoint).is_ready())
     }
 
     fn describe_command(&self, kind: &str, name: &str) -> String {
@@ -228,7 +229,7 @@ impl<'a> ServiceChecks<'a> {
             let next = next.unwrap_or_else(|| self.describe_command("service", &self.facts.name));
             let text = format!("selector {selector} matches {}, but none is ready", counted(total, "pod"));
             findings.push(Finding::wrong(text, next).with_details(details));
-        } else if self.ready_endpoints().all(|endpoint| endpoint.weight == Some(0)) {
+        } else if !self.endpoints.iter().any(|endpoint| EndpointState::of(endpoint).is_available()) {
             let next = format!("fairlead annotate pods -n {namespace} -l {selector} fairlead.io/weight-");
             findings.push(Finding::wrong("all ready endpoints have weight 0, so none receives new connections", next));
         } else if details.is_empty() {
@@ -239,7 +240,7 @@ impl<'a> ServiceChecks<'a> {
     }
 
     fn describe_ready(&self, active: usize, total: usize) -> String {
-        let backups = self.endpoints.iter().filter(|endpoint| endpoint.is_backup());
+        let backups = self.endpoints.iter().filter(|endpoint| EndpointState::of(endpoint).is_on_standby());
         let backups = backups.map(|endpoint| &endpoint.pod_name).collect::<BTreeSet<_>>().len();
         let text = format!("{} of {total} selected pods are ready", active + backups);
         match self.ready_endpoints().next() {
@@ -255,7 +256,7 @@ impl<'a> ServiceChecks<'a> {
         if ready == total || !self.selected_pods.is_empty() {
             return None;
         }
-        let unready = self.endpoints.iter().filter(|endpoint| !endpoint.ready).take(MAX_LISTED);
+        let unready = self.endpoints.iter().filter(|endpoint| !EndpointState::of(endpoint).is_ready()).take(MAX_LISTED);
         let details = unready.map(|endpoint| format!("endpoint {} is not ready", endpoint.address)).collect();
         let next = format!("fairlead get endpointslices -n {} -o yaml", self.facts.namespace);
         let finding = match ready {
@@ -276,11 +277,15 @@ impl<'a> ServiceChecks<'a> {
         let mut unavailable: Vec<_> = self.selected_pods.iter().filter_map(unready_entry).collect();
         let mut listed: BTreeSet<&str> = unavailable.iter().map(|(pod, ..)| *pod).collect();
         let is_node_problem = |endpoint: &&'a Endpoint| {
-            endpoint.slice.is_empty() && (endpoint.lost || endpoint.terminating) && listed.insert(&endpoint.pod_name)
+            let state = EndpointState::of(endpoint);
+            endpoint.slice.is_empty()
+                && (state.is_lost() || state.is_terminating())
+                && listed.insert(&endpoint.pod_name)
         };
         let node_problems: Vec<_> = self.endpoints.iter().filter(is_node_problem).collect();
         unavailable.extend(node_problems.into_iter().map(|endpoint| {
-            let reason = if endpoint.lost { "its node has stopped sending heartbeats" } else { "its node is drained" };
+            let is_lost = EndpointState::of(endpoint).is_lost();
+            let reason = if is_lost { "its node has stopped sending heartbeats" } else { "its node is drained" };
             let next = format!("fairlead describe node {}", endpoint.node_name);
             (endpoint.pod_name.as_str(), reason.to_owned(), next)
         }));

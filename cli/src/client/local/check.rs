@@ -5,6 +5,7 @@ use crate::client::diagnosis::check::resolution::{self, Expected};
 use crate::client::diagnosis::check::{Section, nodes, outside_dns, topic};
 use crate::client::diagnosis::findings::Finding;
 use crate::client::diagnosis::paths::{self, PathTests};
+use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::internal::v1::LocalDiagnosis;
 use fairlead_proto::v1::{
     DataplaneQuery, NodeDataplane, NodeProgress, OutsideDnsQuery, ResolveQuery, Service, ServiceItem,
@@ -43,7 +44,8 @@ pub async fn sections(local: &LocalNode) -> Vec<Section> {
             sections.extend((!traffic.is_empty()).then(|| Section::new("traffic", traffic)));
         }
     }
-    let is_unserved = |view: &&ServiceView| !view.endpoints.values().any(|endpoint| endpoint.ready);
+    let is_unserved =
+        |view: &&ServiceView| !view.endpoints.values().any(|endpoint| EndpointState::of(&endpoint).is_available());
     let unserved = local.saved.view.services.iter().filter(|(_, view)| is_unserved(view));
     let unserved: Vec<String> = unserved.map(|(name, _)| name.to_string()).collect();
     if let Some(first) = unserved.first() {

@@ -5,6 +5,7 @@
 //! Invariant: they show nothing that the agent does not have.
 
 pub mod check;
+mod endpoints;
 pub mod objects;
 pub mod status;
 pub mod why;

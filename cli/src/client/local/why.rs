@@ -1,11 +1,10 @@
 //! Diagnoses a Service as one node sees it.
 
 use super::check::{Examination, examine, say_where};
+use super::endpoints::check_endpoints;
 use super::{LocalNode, objects};
 use crate::client::diagnosis::findings::{Finding, Level};
 use crate::client::diagnosis::why::{Diagnosis, ServiceFacts};
-use crate::client::plural::counted;
-use fairlead_proto::v1::{Endpoint, ServiceItem};
 use fairlead_proto::view::NamespacedName;
 use std::sync::Arc;
 
@@ -41,23 +40,4 @@ pub async fn diagnose(local: &LocalNode, facts: &mut ServiceFacts) -> Diagnosis 
     let first_failure = findings.iter().find(|finding| finding.level == Level::Wrong && !finding.hint.is_empty());
     let next_command = first_failure.map_or(on_server, |finding| finding.hint.clone());
     Diagnosis { findings, next_command }
-}
-
-/// Checks that each port has a ready endpoint that this node may use.
-fn check_endpoints(item: &ServiceItem, endpoints: &[Endpoint], node: &str, hint: &str) -> Vec<Finding> {
-    let place = if item.internal_local { " on this node, as internalTrafficPolicy Local requires" } else { "" };
-    let check_port = |port: &fairlead_proto::v1::ServicePort| {
-        let serving = endpoints.iter().filter(|endpoint| endpoint.ports.iter().any(|own| own.name == port.name));
-        let usable = serving.filter(|endpoint| !item.internal_local || endpoint.node_name == node);
-        match (usable.clone().filter(|endpoint| endpoint.ready).count(), usable.count()) {
-            (0, total) => Finding::wrong(
-                format!("port {} has {}{place}, and none is ready", port.port, counted(total, "endpoint")),
-                hint,
-            ),
-            (ready, total) => {
-                Finding::ok(format!("port {} has {ready} of {} ready{place}", port.port, counted(total, "endpoint")))
-            }
-        }
-    };
-    item.ports.iter().map(check_port).collect()
 }

@@ -7,6 +7,8 @@
 //! bypass a LoadBalancer get only a warning. A drain that would leave a Service's clients without any endpoint is
 //! refused before anything is changed.
 
+mod traffic;
+
 use crate::client::failure::Failure;
 use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
 use crate::client::kinds::{ENDPOINTS, PODS, SERVICES};
@@ -16,16 +18,16 @@ use crate::client::{Session, programmed};
 use crate::options::{GlobalOptions, duration};
 use clap::Args;
 use fairlead_proto::model::{Key, annotations};
-use fairlead_proto::v1::{
-    AddressAssignment, DeleteRequest, Endpoint, Endpoints, Input, Kind, Object, Service, ServiceSpec, UpdateRequest,
-    WriteEffect, WriteOptions, input, object,
-};
+use fairlead_proto::v1::{DeleteRequest, Input, Kind, Object, UpdateRequest, WriteEffect, WriteOptions, input, object};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use traffic::{
+    ON_SAME_NODE, PodName, RemainingTraffic, describe_pods_in_use, loses_last_endpoint, moved_addresses,
+    ties_clients_to_a_node,
+};
 
 /// Maximum number of attempts to update a node when concurrent writes conflict.
 const MAX_ATTEMPTS: u32 = 8;
-const ON_SAME_NODE: &str = " on the same node (its traffic policy is Local)";
 
 /// Flags of `drain`.
 #[derive(Args, Debug)]
@@ -46,9 +48,6 @@ pub struct DrainArgs {
     #[arg(long, conflicts_with = "undo")]
     force: bool,
 }
-
-/// Namespace and name of a pod.
-type PodName = (String, String);
 
 /// Runs `drain`.
 ///
@@ -328,271 +327,10 @@ fn set_drain_mark(object: &mut Object, drained: bool) {
     }
 }
 
-/// Returns the endpoints of the drained pods.
-fn drained_endpoints<'a>(record: &'a Endpoints, drained: &BTreeSet<PodName>) -> impl Iterator<Item = &'a Endpoint> {
-    let namespace = record.metadata.as_ref().map_or("", |metadata| metadata.namespace.as_str());
-    record.endpoints.iter().filter(move |endpoint| drained.contains(&(namespace.to_owned(), endpoint.pod_name.clone())))
-}
-
-/// Returns whether some clients can use only the endpoints on one node. Those of a LoadBalancer follow its address.
-fn ties_clients_to_a_node(spec: &ServiceSpec) -> bool {
-    let has_fixed_entry = !spec.is_load_balancer() || !spec.external_ips.is_empty();
-    spec.is_internal_traffic_local() || (spec.is_external_traffic_local() && has_fixed_entry)
-}
-
-/// Returns whether a port would have no endpoint left in one IP family. If `is_local`, only endpoints on the same node
-/// replace each other.
-fn loses_last_endpoint(record: &Endpoints, leaving: &BTreeSet<PodName>, is_local: bool) -> bool {
-    let lost: Vec<&Endpoint> = drained_endpoints(record, leaving).filter(|it| can_serve(it)).collect();
-    let staying: Vec<&Endpoint> = record.endpoints.iter().filter(|it| can_serve(it) && !lost.contains(it)).collect();
-    let is_ipv6 = |endpoint: &Endpoint| endpoint.address.contains(':');
-    lost.iter().any(|lost| {
-        let mut others = staying.clone();
-        others.retain(|other| is_ipv6(other) == is_ipv6(lost));
-        others.retain(|other| !is_local || other.node_name == lost.node_name);
-        let is_served = |name: &str| others.iter().flat_map(|other| &other.ports).any(|port| port.name == name);
-        others.is_empty() || !lost.ports.iter().all(|port| is_served(&port.name))
-    })
-}
-
-/// Returns whether an endpoint takes new connections, or is a backup that would.
-fn can_serve(endpoint: &Endpoint) -> bool {
-    let is_working_backup = endpoint.standby && !endpoint.unreachable;
-    (endpoint.ready || is_working_backup) && !endpoint.terminating && endpoint.weight != Some(0)
-}
-
-/// Returns the addresses of a Service with the `Local` policy that have left the node of a drained pod.
-fn moved_addresses<'a>(
-    service: &'a Service,
-    record: &Endpoints,
-    drained: &BTreeSet<PodName>,
-) -> impl Iterator<Item = &'a AddressAssignment> {
-    let is_local = service.spec.as_ref().is_some_and(|spec| spec.is_external_traffic_local());
-    service.assignments.iter().filter(move |assignment| {
-        is_local && drained_endpoints(record, drained).any(|endpoint| endpoint.node_name == assignment.former_owner)
-    })
-}
-
-/// Which of a Service's traffic can reach only the endpoints on one node.
-#[derive(Clone, Copy, PartialEq, Eq)]
-enum LocalTraffic {
-    None,
-    /// The LoadBalancer has left the node, but a NodePort or a router's old route can still lead there.
-    BypassingLoadBalancer,
-    Any,
-}
-
-fn local_traffic(service: &Service, node: &str) -> LocalTraffic {
-    let Some(spec) = &service.spec else { return LocalTraffic::None };
-    if ties_clients_to_a_node(spec) {
-        return LocalTraffic::Any;
-    }
-    if !spec.is_external_traffic_local() {
-        return LocalTraffic::None;
-    }
-    let has_other_owner = |assignment: &AddressAssignment| {
-        !assignment.nodes.is_empty() && assignment.nodes.iter().all(|owner| owner != node)
-    };
-    if !service.assignments.iter().all(has_other_owner) {
-        return LocalTraffic::Any;
-    }
-    // When a router or another program's load balancer stops using the node is unknown.
-    let is_routed = service.assignments.iter().any(|assignment| assignment.routed);
-    let ingress = service.status.iter().flat_map(|status| &status.load_balancer).flat_map(|status| &status.ingress);
-    let has_foreign_address = ingress.count() > service.assignments.len();
-    let has_node_port = spec.ports.iter().any(|port| port.node_port != 0);
-    if has_node_port || is_routed || has_foreign_address {
-        return LocalTraffic::BypassingLoadBalancer;
-    }
-    LocalTraffic::None
-}
-
-/// Returns the endpoints of the drained pods to which a Service still sends new connections.
-///
-/// That happens if the Service publishes not-ready addresses, or if it falls back to terminating endpoints because none
-/// is ready (KEP-1669). With a `Local` traffic policy, the fallback applies per node.
-fn drained_pods_in_use<'a>(service: &Service, record: &'a Endpoints, drained: &BTreeSet<PodName>) -> Vec<&'a Endpoint> {
-    let has_ready_endpoint = |node: Option<&str>| {
-        record.endpoints.iter().any(|endpoint| endpoint.ready && node.is_none_or(|node| endpoint.node_name == node))
-    };
-    let is_last_resort = |node: &str| {
-        !has_ready_endpoint(None)
-            || (local_traffic(service, node) != LocalTraffic::None && !has_ready_endpoint(Some(node)))
-    };
-    let is_used = |endpoint: &&Endpoint| endpoint.ready || (endpoint.serving && is_last_resort(&endpoint.node_name));
-    drained_endpoints(record, drained).filter(is_used).collect()
-}
-
-/// New connections that still reach a drained pod, with the message that says so.
-enum RemainingTraffic {
-    /// Those of the Service's ordinary clients. The drain has failed.
-    Clients(String),
-    /// Only those that are sent to the pod's node, although the LoadBalancer has left it.
-    BypassingLoadBalancer(String),
-}
-
-/// Returns `None` if the Service called `name` sends no new connections to a drained pod.
-fn describe_pods_in_use(
-    name: &str,
-    service: &Service,
-    record: &Endpoints,
-    drained: &BTreeSet<PodName>,
-) -> Option<RemainingTraffic> {
-    let in_use = Some(drained_pods_in_use(service, record, drained)).filter(|in_use| !in_use.is_empty())?;
-    let pods = in_use.iter().map(|endpoint| format!("pod {}", endpoint.pod_name)).collect::<Vec<_>>().join(", ");
-    if in_use.iter().any(|endpoint| endpoint.ready) {
-        let message =
-            format!("service {name} still has a drained pod as a ready endpoint: new connections go to {pods}");
-        return Some(RemainingTraffic::Clients(message));
-    }
-    let until = "until the grace period ends";
-    let has_ready_endpoint = record.endpoints.iter().any(|endpoint| endpoint.ready);
-    let is_bypassing =
-        |endpoint: &&Endpoint| local_traffic(service, &endpoint.node_name) == LocalTraffic::BypassingLoadBalancer;
-    if has_ready_endpoint && in_use.iter().all(is_bypassing) {
-        return Some(RemainingTraffic::BypassingLoadBalancer(format!(
-            "service {name} has no other ready endpoint{ON_SAME_NODE}: connections that are still sent to that node, \
-             such as to its NodePort, go to {pods} {until}"
-        )));
-    }
-    let qualifier = if has_ready_endpoint { ON_SAME_NODE } else { "" };
-    Some(RemainingTraffic::Clients(format!(
-        "service {name} has no other ready endpoint{qualifier}: new connections still go to {pods} {until}"
-    )))
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fairlead_proto::v1::{EndpointPort, Node, ObjectMeta, ServicePort};
-
-    #[test]
-    fn replacement_must_take_the_same_connections() {
-        let ports = vec![EndpointPort { name: "http".into(), ..EndpointPort::default() }];
-        let last = Endpoint { address: "10.0.0.1".into(), ports, ..endpoint("a", "n1", true) };
-        let replaces = |other: Endpoint| {
-            let record = Endpoints { endpoints: vec![last.clone(), other], ..Endpoints::default() };
-            !loses_last_endpoint(&record, &[(String::new(), "a".to_owned())].into(), false)
-        };
-        let other = Endpoint { pod_name: "b".into(), ..last.clone() };
-        let backup = Endpoint { ready: false, standby: true, ..other.clone() };
-        assert!(replaces(other.clone()));
-        assert!(replaces(backup.clone()));
-        assert!(!replaces(Endpoint { unreachable: true, ..backup }));
-        assert!(!replaces(Endpoint { weight: Some(0), ..other.clone() }));
-        assert!(!replaces(Endpoint { ports: Vec::new(), ..other.clone() }));
-        assert!(!replaces(Endpoint { address: "fd00::2".into(), ..other }));
-    }
-
-    #[test]
-    fn local_policy_ties_clients_unless_their_address_can_move() {
-        let spec = |service_type: &str, policy: &str| ServiceSpec {
-            r#type: service_type.into(),
-            external_traffic_policy: policy.into(),
-            ..ServiceSpec::default()
-        };
-        assert!(ties_clients_to_a_node(&spec("NodePort", "Local")));
-        assert!(!ties_clients_to_a_node(&spec("NodePort", "Cluster")));
-        assert!(!ties_clients_to_a_node(&spec("LoadBalancer", "Local")));
-        let external_ips = vec!["192.0.2.1".into()];
-        assert!(ties_clients_to_a_node(&ServiceSpec { external_ips, ..spec("LoadBalancer", "Local") }));
-    }
-
-    #[test]
-    fn only_an_endpoint_that_the_clients_can_use_replaces_another() {
-        let ready = |pod: &str, node: &str| Endpoint {
-            pod_name: pod.into(),
-            node_name: node.into(),
-            ready: true,
-            ..Endpoint::default()
-        };
-        let endpoints = vec![ready("a", "n1"), ready("b", "n2"), ready("c", "n2")];
-        let record = Endpoints { endpoints, ..Endpoints::default() };
-        let loses = |pods: &[&str], is_local| {
-            let leaving = pods.iter().map(|pod| (String::new(), (*pod).to_owned())).collect();
-            loses_last_endpoint(&record, &leaving, is_local)
-        };
-        assert!(!loses(&["a", "b"], false));
-        assert!(loses(&["a", "b", "c"], false));
-        assert!(loses(&["a"], true));
-        assert!(!loses(&["b"], true));
-    }
-
-    fn endpoint(pod: &str, node: &str, ready: bool) -> Endpoint {
-        let (pod_name, node_name) = (pod.to_owned(), node.to_owned());
-        Endpoint { pod_name, node_name, ready, serving: true, terminating: !ready, ..Endpoint::default() }
-    }
-
-    fn pods_in_use(policy: &str, endpoints: &[Endpoint]) -> Vec<String> {
-        let spec = ServiceSpec { external_traffic_policy: policy.into(), ..ServiceSpec::default() };
-        let metadata = Some(ObjectMeta { namespace: "default".into(), ..ObjectMeta::default() });
-        let record = Endpoints { metadata, endpoints: endpoints.to_vec(), ..Endpoints::default() };
-        let service = Service { spec: Some(spec), ..Service::default() };
-        let in_use = drained_pods_in_use(&service, &record, &drained());
-        in_use.iter().map(|endpoint| format!("pod {}", endpoint.pod_name)).collect()
-    }
-
-    fn drained() -> BTreeSet<PodName> {
-        [("default".to_owned(), "a".to_owned())].into()
-    }
-
-    #[test]
-    fn local_address_that_has_moved_is_awaited_and_no_longer_reaches_the_pod() {
-        let metadata = Some(ObjectMeta { namespace: "default".into(), ..ObjectMeta::default() });
-        let endpoints = vec![endpoint("a", "n1", false), endpoint("b", "n2", true)];
-        let record = Endpoints { metadata, endpoints, ..Endpoints::default() };
-        let service = |owner: &str, former_owner: &str| {
-            let spec = ServiceSpec {
-                r#type: "LoadBalancer".into(),
-                external_traffic_policy: "Local".into(),
-                ports: vec![ServicePort::default()],
-                ..ServiceSpec::default()
-            };
-            let assignment = AddressAssignment {
-                nodes: vec![owner.to_owned()],
-                former_owner: former_owner.to_owned(),
-                ..AddressAssignment::default()
-            };
-            Service { spec: Some(spec), assignments: vec![assignment], ..Service::default() }
-        };
-        let examine = |service: &Service| {
-            let outcome = match describe_pods_in_use("web", service, &record, &drained()) {
-                None => "success",
-                Some(RemainingTraffic::BypassingLoadBalancer(_)) => "warning",
-                Some(RemainingTraffic::Clients(_)) => "failure",
-            };
-            (moved_addresses(service, &record, &drained()).count(), outcome)
-        };
-        assert_eq!(examine(&service("n2", "n1")), (1, "success"));
-        assert_eq!(examine(&service("n2", "")), (0, "success"));
-        assert_eq!(examine(&service("n1", "n2")), (0, "failure"));
-
-        let mut with_node_port = service("n2", "n1");
-        with_node_port.spec.as_mut().unwrap().ports[0].node_port = 30_080;
-        assert_eq!(examine(&with_node_port), (1, "warning"));
-
-        let mut routed = service("n2", "");
-        routed.assignments[0].routed = true;
-        assert_eq!(examine(&routed), (0, "warning"));
-    }
-
-    #[test]
-    fn reports_drained_pods_that_still_get_traffic() {
-        let terminating = endpoint("a", "n1", false);
-        let not_serving = Endpoint { serving: false, ..terminating.clone() };
-        assert_eq!(pods_in_use("Cluster", &[terminating.clone(), endpoint("b", "n2", true)]), [""; 0]);
-        assert_eq!(pods_in_use("Cluster", std::slice::from_ref(&terminating)), ["pod a"]);
-        assert_eq!(pods_in_use("Cluster", &[terminating.clone(), endpoint("b", "n2", false)]), ["pod a"]);
-        assert_eq!(pods_in_use("Cluster", &[not_serving]), [""; 0], "an endpoint that is not serving gets no traffic");
-        assert_eq!(pods_in_use("Local", &[terminating.clone(), endpoint("b", "n2", true)]), ["pod a"]);
-        assert_eq!(pods_in_use("Local", &[terminating, endpoint("b", "n1", true)]), [""; 0]);
-        assert_eq!(
-            pods_in_use("Cluster", &[endpoint("a", "n1", true), endpoint("b", "n2", true)]),
-            ["pod a"],
-            "published as ready"
-        );
-        assert_eq!(pods_in_use("Cluster", &[endpoint("c", "n1", false)]), [""; 0], "pod c was not drained");
-    }
+    use fairlead_proto::v1::{Node, ObjectMeta};
 
     #[test]
     fn sets_and_clears_drain_mark() {

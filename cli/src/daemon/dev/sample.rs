@@ -1,6 +1,7 @@
 //! Creates the sample Pod and Service of `fairlead dev`, and waits until they carry traffic.
 
 use super::{DevArgs, DevDataplane, NAME};
+use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::objects_client::ObjectsClient;
 use fairlead_proto::v1::{ApplyRequest, DeleteRequest, Input, WaitProgrammedRequest, WriteOptions, input};
@@ -53,7 +54,8 @@ async fn endpoint_is_ready(objects: &mut ObjectsClient<tonic::transport::Channel
     let key = fairlead_proto::model::Key::new(fairlead_proto::v1::Kind::Endpoints, "default", "echo").to_wire();
     let request = fairlead_proto::v1::GetRequest { key: Some(key), ..Default::default() };
     let object = objects.get(request).await?.into_inner().object.unwrap_or_default();
-    Ok(object.as_endpoints().is_some_and(|record| record.endpoints.iter().any(|endpoint| endpoint.ready)))
+    let mut endpoints = object.as_endpoints().into_iter().flat_map(|record| &record.endpoints);
+    Ok(endpoints.any(|endpoint| EndpointState::of(endpoint).is_ready()))
 }
 
 /// An apply call that consumes the client, so that a retry closure can return its future.

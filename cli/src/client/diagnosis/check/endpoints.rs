@@ -4,6 +4,7 @@ use crate::client::diagnosis::check::{Section, topic};
 use crate::client::diagnosis::findings::Finding;
 use crate::client::diagnosis::paths::{bounded, service_path};
 use crate::client::plural::counted_as;
+use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::v1::{Endpoints, Service};
 use std::collections::BTreeMap;
 
@@ -25,10 +26,10 @@ pub enum Backends {
 impl Backends {
     /// Classifies the endpoints of a Service.
     pub fn of(record: &Endpoints) -> Self {
-        let mut unready = record.endpoints.iter().filter(|endpoint| !endpoint.ready);
-        if record.endpoints.iter().any(|endpoint| endpoint.ready && endpoint.weight != Some(0)) {
+        let mut states = record.endpoints.iter().map(EndpointState::of);
+        if states.clone().any(EndpointState::is_available) {
             Self::Ready
-        } else if unready.any(|endpoint| !endpoint.terminating) {
+        } else if states.any(|state| !state.is_ready() && !state.is_terminating()) {
             Self::Unready
         } else {
             Self::Absent

@@ -5,6 +5,7 @@
 
 use crate::client::diagnosis::check::topic;
 use crate::client::diagnosis::findings::{Finding, Level};
+use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::v1::{DataplaneAnswer, Endpoint, LookupOutcome, LookupResolver, NameLookup, ServiceSpec};
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -45,7 +46,7 @@ impl Expected {
     /// Returns the expectation for a headless Service, given its endpoints `before` and `after` the look-ups.
     pub fn ready_endpoints(before: &[Endpoint], after: &[Endpoint]) -> Self {
         let ready = |endpoints: &[Endpoint]| -> BTreeSet<IpAddr> {
-            let ready = endpoints.iter().filter(|endpoint| endpoint.ready);
+            let ready = endpoints.iter().filter(|endpoint| EndpointState::of(endpoint).is_ready());
             ready.filter_map(|endpoint| endpoint.address.parse().ok()).collect()
         };
         let (before, after) = (ready(before), ready(after));

@@ -6,6 +6,7 @@ use super::{MAX_LISTED, ServiceFacts};
 use crate::client::diagnosis::findings::Finding;
 use crate::client::plural::{counted, counted_as};
 use crate::client::traffic::{caller_name, describe_uncounted, failure_share, share, total};
+use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::model::annotations::SCHEDULER;
 use fairlead_proto::v1::{Endpoint, Service, TrafficFigures, TrafficReport};
 use std::collections::{BTreeMap, BTreeSet};
@@ -100,9 +101,10 @@ fn check_idle_endpoints(facts: &ServiceFacts, report: &TrafficReport, connection
         "" => endpoint.address.parse().is_ok_and(|ip| used_ips.contains(&ip)),
         pod => used_pods.contains(pod),
     };
-    let ready = facts.endpoints.iter().flat_map(|record| &record.endpoints).filter(|endpoint| endpoint.ready);
+    let endpoints = facts.endpoints.iter().flat_map(|record| &record.endpoints);
+    let ready = endpoints.filter(|endpoint| EndpointState::of(endpoint).is_ready());
     let by_name: BTreeMap<&str, &Endpoint> = ready.map(|endpoint| (display_name(endpoint), endpoint)).collect();
-    let weight = |endpoint: &Endpoint| u64::from(endpoint.weight.unwrap_or(1));
+    let weight = |endpoint: &Endpoint| u64::from(EndpointState::of(endpoint).weight());
     let total_weight: u64 = by_name.values().map(|endpoint| weight(endpoint)).sum();
 
     let mut idle = Vec::new();

@@ -6,6 +6,7 @@ use crate::client::diagnosis::health::Health;
 use crate::client::diagnosis::why::pods::pod_labels;
 use crate::client::diagnosis::why::{ServiceFacts, check_backends};
 use crate::client::output::sorted_pairs;
+use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Endpoints, Kind, Node, Object, Pod, Service, ServiceSpec, object};
@@ -222,7 +223,7 @@ fn summarize(entry: &ServiceEntry, facts: &ServiceFacts) -> Summary {
     words.extend(addresses.cloned().chain(labels.map(|(key, value)| format!("{key}={value}"))));
     Summary {
         health: Health::of_backends(&check_backends(facts)),
-        ready: endpoints.iter().filter(|endpoint| endpoint.ready || endpoint.is_backup()).count(),
+        ready: endpoints.iter().filter(|endpoint| EndpointState::of(endpoint).is_healthy()).count(),
         total: endpoints.len(),
         revision: facts.revision(),
         search_text: words.join(" ").to_lowercase(),

@@ -7,6 +7,7 @@ use crate::client::diagnosis::findings::Level;
 use crate::client::diagnosis::why::ServiceFacts;
 use crate::client::diagnosis::why::ejections::describe_reason;
 use crate::client::diagnosis::why::pods::not_ready_reason;
+use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::v1::{Endpoint, Pod};
 use maud::{Markup, html};
 use std::collections::{BTreeMap, BTreeSet};
@@ -59,7 +60,7 @@ pub fn render(context: &Context<'_>, facts: &ServiceFacts) -> (Markup, Markup) {
     let mut totals: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
     for Item { endpoint, .. } in &items {
         let (ready, total) = totals.entry(&endpoint.node_name).or_default();
-        (*ready, *total) = (*ready + usize::from(endpoint.ready || endpoint.is_backup()), *total + 1);
+        (*ready, *total) = (*ready + usize::from(EndpointState::of(endpoint).is_healthy()), *total + 1);
     }
     let terms = context.route.search_terms();
     items.retain(|Item { endpoint: Endpoint { address, pod_name, node_name, .. }, state, .. }| {
@@ -124,11 +125,11 @@ fn rate_endpoints(facts: &ServiceFacts) -> Vec<Item<'_>> {
                 ejections.entry(reason).or_default().insert(node);
             }
         }
-        let state = match endpoint {
-            Endpoint { lost: true, .. } => State::Lost,
-            Endpoint { terminating: true, .. } => State::Draining,
-            _ if endpoint.is_backup() => State::Standby,
-            Endpoint { ready: false, .. } | Endpoint { serving: false, .. } => State::NotReady,
+        let state = match EndpointState::of(endpoint) {
+            state if state.is_lost() => State::Lost,
+            state if state.is_terminating() => State::Draining,
+            state if state.is_on_standby() => State::Standby,
+            state if !state.is_ready() || !state.is_serving() => State::NotReady,
             _ if !ejections.is_empty() => State::Ejected,
             _ if has_ports && endpoint.ports.is_empty() => State::MissingPort,
             _ => State::Ready,
@@ -143,7 +144,8 @@ fn endpoint(context: &Context<'_>, facts: &ServiceFacts, item: &Item<'_>) -> Mar
     let (level, label) = state.badge();
     let pods = context.model.objects.namespaces.get(&facts.namespace).map(|contents| &contents.pods);
     let pod = pods.and_then(|pods| pods.get(&endpoint.pod_name));
-    let weight = endpoint.weight.unwrap_or(1);
+    let weight = EndpointState::of(endpoint).weight();
+    let is_published = EndpointState::of(endpoint).is_ready();
     html! {
         li .endpoint id={ "endpoint-" (endpoint.address) "-" (endpoint.pod_name) } {
             (context.badge(level, label))
@@ -160,7 +162,7 @@ fn endpoint(context: &Context<'_>, facts: &ServiceFacts, item: &Item<'_>) -> Mar
                         "Existing connections continue."
                     }
                 }
-                @if *state == State::NotReady && endpoint.ready { p .muted { "The Service publishes it anyway." } }
+                @if *state == State::NotReady && is_published { p .muted { "The Service publishes it anyway." } }
                 @for (reason, nodes) in ejections {
                     p .ejection {
                         "Ejected on " (nodes.iter().take(MAX_LISTED).copied().collect::<Vec<_>>().join(", "))
