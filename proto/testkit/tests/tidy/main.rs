@@ -3,6 +3,7 @@
 
 mod dependencies;
 mod documents;
+mod endpoint_flags;
 mod install;
 mod mistakes;
 mod setup;
