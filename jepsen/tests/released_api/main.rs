@@ -14,6 +14,8 @@ mod v0_2_0;
 mod v0_3_0;
 #[rustfmt::skip]
 mod v0_4_0;
+#[rustfmt::skip]
+mod v0_5_0;
 
 use fairlead_server::dns::answer::{Query, answer};
 use fairlead_server::dns::zone::Zone;
