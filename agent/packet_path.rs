@@ -65,6 +65,10 @@ pub(crate) mod stages {
     pub(crate) const SHARED_IPVS_ARRIVAL: Stage = filter(INPUT, 110);
     /// The packet still has its client's address here.
     pub(crate) const SHARED_IPVS_DEPARTURE: Stage = filter(POSTROUTING, 90);
+    /// Before [`SERVICES`], which reads the mark.
+    pub(crate) const MARK_RETRIES: Stage = nat(ENTRY, -101);
+    /// After every translation, and before a connection without an endpoint is counted or refused.
+    pub(crate) const WAIT_FOR_ENDPOINT: Stage = nat(ENTRY, 998);
     /// After every translation, and before [`REFUSE`].
     pub(crate) const COUNT_UNSERVED: Stage = nat(ENTRY, 999);
     /// Before any masquerading.
@@ -142,6 +146,11 @@ pub(crate) mod marks {
     pub(crate) const COUNTED_MARK: u32 = 0x0400_0000;
     /// The bit of the conntrack mark with which an established connection still passes the ingress policies.
     pub(crate) const WATCHED_MARK: u32 = 0x0200_0000;
+    /// The bit of the conntrack mark that says that one endpoint has refused the connection.
+    pub(crate) const FIRST_RETRY_MARK: u32 = 0x0100_0000;
+    /// The bit of the conntrack mark that says that a retry was refused too.
+    pub(crate) const LATER_RETRY_MARK: u32 = 0x1000_0000;
+    pub(crate) const RETRY_MARKS: u32 = FIRST_RETRY_MARK | LATER_RETRY_MARK;
     /// The conntrack mark by which the output hook recognizes the reset for a dry probe. That reset is no refusal.
     pub(crate) const ANSWERED_MARK: u32 = 0xfa11_0000 | ADMITTED_FLOW_MARK | COUNTED_MARK;
 

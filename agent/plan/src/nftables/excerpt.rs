@@ -63,11 +63,13 @@ fn add_affected(port: &Port, other: &Port, ips: &mut BTreeSet<IpAddr>) {
     ips.extend(missing.map(SocketAddr::ip));
 }
 
-/// Returns the slots of each pool that differ from those in `other`, and adds their endpoints' addresses to `ips`.
+/// Returns each pool's detours, and its slots that differ from those in `other`. Adds the addresses in those slots to `ips`.
 fn changed_slots(rules: &Rules, other: &Rules, ips: &mut BTreeSet<IpAddr>) -> PartialPools {
     let mut pools = PartialPools::new();
-    for (Pool { id, slots }, other) in rules.pools().zip(other.pools()) {
-        let mut changed = Vec::new();
+    let with_ports = ports(rules).flat_map(|port| port.pools().map(move |pool| (port, pool)));
+    for ((port, pool), other) in with_ports.zip(other.pools()) {
+        let Pool { id, slots } = pool;
+        let mut changed = port.detours(pool);
         for (slot, endpoint) in (0..).zip(slots) {
             if other.slots.get(slot as usize) != Some(endpoint) {
                 changed.push((slot, *endpoint));

@@ -5,11 +5,12 @@
 //! Invariant: [`IndexedRules::to_rules`] equals the result of [`Rules::compile`], except for the order of the slots.
 
 use crate::eligibility::Tier;
+use crate::nftables::detour;
 use crate::nftables::excerpt::Excerpt;
 use crate::nftables::pool::Pool;
 use crate::nftables::rules::{PartialPool, PoolIdAllocator, Port, Rules, is_maglev, keeps_pools};
 use crate::nftables::slot_table::SlotTable;
-use crate::service::{Backend, PortPlan, is_large, plan_frontends, policy_tiers, weight_divisor};
+use crate::service::{Backend, PortPlan, Protocol, is_large, plan_frontends, policy_tiers, weight_divisor};
 use crate::service_index::{Backends, ServiceIndex};
 use crate::{Family, NodeFacts};
 use fairlead_proto::view::{PersistentMap, PersistentSet, ServiceView};
@@ -167,7 +168,8 @@ impl IndexedPort {
         let mut pool = |index: usize, backends: &[Backend]| {
             let (id, slots) = (self.policies[index].pool_id?, &self.policies[index].table.slots);
             let differences = slots.diff(&other.policies[index].table.slots);
-            let changed = differences.filter_map(|change| Some((*change.key, *change.new?))).collect();
+            let mut changed = self.policies[index].detours(self.frontends.protocol);
+            changed.extend(differences.filter_map(|change| Some((*change.key, *change.new?))));
             excerpt.pools.insert(id, PartialPool { size: slots.len(), slots: changed });
             Some(Pool { id, slots: backends.iter().map(|backend| backend.address).collect() })
         };
@@ -189,6 +191,14 @@ impl IndexedPort {
 }
 
 impl Policy {
+    fn detours(&self, protocol: Protocol) -> Vec<(u32, SocketAddr)> {
+        if !detour::applies(protocol, self.backends.weights.len(), self.table.slots.len()) {
+            return Vec::new();
+        }
+        let slots: Vec<SocketAddr> = self.table.slots.iter().map(|(_, endpoint)| *endpoint).collect();
+        detour::detours(&slots)
+    }
+
     fn update(&mut self, backends: Backends, divisor: u32, pool_ids: &mut PoolIdAllocator) {
         self.pool_id = if backends.weights.is_empty() { None } else { self.pool_id.or_else(|| pool_ids.allocate()) };
         match self.pool_id {

@@ -11,6 +11,7 @@
 //! - After every transaction, a packet finds either the old or the new endpoint, never neither.
 
 pub mod class;
+mod detour;
 pub mod diff;
 mod excerpt;
 mod indexed_rules;
@@ -18,6 +19,7 @@ mod jhash;
 pub mod op;
 mod packed_rules;
 mod parse;
+mod pick;
 pub mod pool;
 pub mod rules;
 pub mod set;

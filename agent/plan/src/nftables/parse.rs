@@ -6,6 +6,7 @@
 use crate::Family;
 use crate::host::{ADMITTED_FLOW_MARK, OWN_FLOW_MARK};
 use crate::nftables::set::family_name;
+use crate::packet_path::marks::RETRY_MARKS;
 use crate::service::Protocol;
 use ipnet::IpNet;
 use std::net::IpAddr;
@@ -31,7 +32,7 @@ pub enum KeyField {
     OriginalPort,
     /// The pool tag in `meta priority`, ANDed with this mask.
     PoolTag(u32),
-    /// A random number below this modulus (`numgen random`).
+    /// A random number below this modulus: `numgen random`, or a hash of a SYN's port and sequence number.
     Random(u32),
     /// A hash of the source address (`jhash`), as (modulus, seed).
     Hash(u32, u32),
@@ -65,6 +66,8 @@ pub enum Statement {
     IsDnat,
     /// Matches if the conntrack mark has [`OWN_FLOW_MARK`]; negated if the flag is `true`.
     ServiceFlow(bool),
+    /// Matches a connection's first attempt if the flag is `true`, and otherwise only retries.
+    FirstAttempt(bool),
     /// Sets [`ADMITTED_FLOW_MARK`] in the conntrack mark.
     MarkServiceFlow,
     /// Matches the incoming interface. If the flag is `true`, the packet must also leave through it.
@@ -141,6 +144,11 @@ fn parse_statement<'a, 'b>(family: Family, tokens: Tokens<'a, 'b>) -> Option<(St
         ["ct", "mark", "&", bit, "==", value, rest @ ..] if is_mark(bit, OWN_FLOW_MARK) => {
             (Statement::ServiceFlow(!is_mark(value, OWN_FLOW_MARK)), rest)
         }
+        ["ct", "mark", "&", bits, "==", value, rest @ ..] if is_mark(bits, RETRY_MARKS) && is_mark(value, 0) => {
+            (Statement::FirstAttempt(true), rest)
+        }
+        // A traced packet is no retry, so the rest of such a rule has no effect on it.
+        ["ct", "mark", "&", bits, "==", ..] if is_mark(bits, RETRY_MARKS) => (Statement::FirstAttempt(false), &[]),
         ["iifname", name, "oifname", other, rest @ ..] if name == other => (Statement::Interface(true), rest),
         ["iifname", _, rest @ ..] => (Statement::Interface(false), rest),
         ["fib", side, "type", "!=", "local", rest @ ..] => (Statement::Local(parse_side(side)?, true), rest),
@@ -265,6 +273,7 @@ fn parse_field<'a, 'b>(family: Family, tokens: Tokens<'a, 'b>) -> Option<(KeyFie
         ["meta", "priority", "&", "fff0:0", rest @ ..] => (KeyField::PoolTag(0xfff0_0000), rest),
         ["meta", "priority", rest @ ..] => (KeyField::PoolTag(u32::MAX), rest),
         ["numgen", "random", "mod", count, rest @ ..] => (KeyField::Random(count.parse().ok()?), rest),
+        ["jhash", "@th,0,64", "mod", count, "seed", _, rest @ ..] => (KeyField::Random(count.parse().ok()?), rest),
         ["jhash", family_token, "saddr", "mod", count, "seed", seed, rest @ ..] if is_family(family_token) => {
             let seed = u32::from_str_radix(seed.strip_prefix("0x")?, 16).ok()?;
             (KeyField::Hash(count.parse().ok()?, seed), rest)

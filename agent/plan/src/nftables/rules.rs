@@ -3,6 +3,7 @@
 //! The endpoints have already been selected in the [`PortPlan`]. The fixed rules of the table look up these elements.
 
 use crate::nftables::class::{Class, Classes};
+use crate::nftables::detour;
 pub use crate::nftables::packed_rules::PackedRules;
 use crate::nftables::pool::{Pool, maglev_table, reassign_slots, weighted_slots};
 use crate::nftables::set::{Bytes, CLASS_SHIFT, POOL_MASK, Set};
@@ -42,7 +43,7 @@ pub struct Rules {
     pub v6: Vec<Port>,
 }
 
-/// A pool's size, and those of its slots that a change affects.
+/// A pool's size, and those of its slots and detours that a change may affect.
 pub(crate) struct PartialPool {
     pub size: usize,
     pub slots: Vec<(u32, SocketAddr)>,
@@ -203,8 +204,16 @@ impl Port {
         Self { plan, cluster, local }
     }
 
-    fn pools(&self) -> impl Iterator<Item = &Pool> {
+    pub(super) fn pools(&self) -> impl Iterator<Item = &Pool> {
         self.cluster.iter().chain(&self.local)
+    }
+
+    /// Returns the detours of one of this port's pools, which must be whole.
+    pub(super) fn detours(&self, pool: &Pool) -> Vec<(u32, SocketAddr)> {
+        let is_local = self.local.as_ref().is_some_and(|local| local.id == pool.id);
+        let backends = if is_local { &self.plan.local } else { &self.plan.cluster };
+        let has_detours = detour::applies(self.plan.protocol, backends.len(), pool.slots.len());
+        if has_detours { detour::detours(&pool.slots) } else { Vec::new() }
     }
 
     fn class(&self, pool: &Pool, partial: &PartialPools) -> Class {
@@ -239,7 +248,10 @@ impl Port {
         };
         match partial.get(&pool.id) {
             Some(partial) => elements.extend(partial.slots.iter().copied().map(slot_element)),
-            None => elements.extend((0..).zip(pool.slots.iter().copied()).map(slot_element)),
+            None => {
+                elements.extend((0..).zip(pool.slots.iter().copied()).map(slot_element));
+                elements.extend(self.detours(pool).into_iter().map(slot_element));
+            }
         }
         for endpoint in &pool.slots {
             let pair = Bytes::address(endpoint.ip()).with_network(endpoint.ip().into());

@@ -16,9 +16,9 @@
 //! Invariant: a base chain is of type `nat`, which only the first packet of a connection passes, or exists only for a
 //! feature in use. The kernel skips a hook's remaining nat chains once one has translated the packet.
 
-use crate::host::{ADMITTED_FLOW_MARK, OWN_FLOW_MARK, TransitGuard};
+use crate::host::{OWN_FLOW_MARK, TransitGuard};
 use crate::nftables::class::Class;
-use crate::nftables::diff;
+use crate::nftables::{diff, pick};
 use crate::nftables::op::Op;
 use crate::nftables::set::{Set, family_name};
 use crate::packet_path::stages::{self, Stage};
@@ -40,13 +40,6 @@ pub const MAX_AFFINITY_CLIENTS: u32 = 262_144;
 
 const NODE_PORT_KEY: &str = "meta l4proto . th dport";
 const MASQUERADE: &str = "masquerade fully-random";
-
-/// The hash seed for Maglev. It is the same on every node, so a client reaches the same endpoint through any of them.
-const MAGLEV_SEED: &str = "0xf41e4d";
-
-/// How often a chain picks a slot if its pools may have fewer slots than their class. A pick misses less than once in
-/// nine times, so at most two connections in a million are left for the rule that picks among the guaranteed slots.
-const PICK_ATTEMPTS: usize = 6;
 
 /// The features in use that require additional sets, chains or rules.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -80,7 +73,7 @@ pub fn desired_structure(family: Family, facts: &NodeFacts, required: &RequiredF
     builder.add_sets(&mut structure.sets);
     builder.add_fixed_chains(&mut structure.chains);
     for (number, class) in &required.classes {
-        structure.chains.insert(class.chain_name(), builder.pick_rules(*class));
+        structure.chains.insert(class.chain_name(), pick::rules(family, *class));
         structure.picks.insert(*number, class.chain_name());
     }
     structure
@@ -147,6 +140,17 @@ pub fn declaration(family: Family, name: &str) -> Option<Vec<String>> {
 #[must_use]
 pub fn affinity_map_names(seconds: u32) -> [String; 2] {
     [format!("clients-{seconds}"), format!("client-ports-{seconds}")]
+}
+
+/// Returns the session affinity key: the pool ID and the client's address.
+///
+/// Only the last 12 bytes of an IPv6 address are used. `nft` 1.0.6 reserves 16 bytes for the key of an `update` and
+/// overwrites the rest of a longer key with the data.
+pub(super) fn affinity_key(family: Family) -> &'static str {
+    match family {
+        Family::V4 => "meta priority & f:ffff . ip saddr",
+        Family::V6 => "meta priority & f:ffff . @nh,96,96",
+    }
 }
 
 struct StructureBuilder<'a> {
@@ -320,41 +324,6 @@ impl StructureBuilder<'_> {
         ]
     }
 
-    /// Returns the session affinity key: the pool ID and the client's address.
-    ///
-    /// Only the last 12 bytes of an IPv6 address are used. `nft` 1.0.6 reserves 16 bytes for the key of an `update` and
-    /// overwrites the rest of a longer key with the data.
-    fn affinity_key(&self) -> &'static str {
-        match self.family {
-            Family::V4 => "meta priority & f:ffff . ip saddr",
-            Family::V6 => "meta priority & f:ffff . @nh,96,96",
-        }
-    }
-
-    /// Returns the rules of a class's chain, which selects the endpoint and translates the destination.
-    fn pick_rules(&self, class: Class) -> Vec<String> {
-        let protocol = format!("meta l4proto {}", class.protocol.name());
-        let (ip, map) = (self.family_keyword(), Set::Endpoints(class.protocol).name());
-        let dnat_to_slot = |slot: &str| format!("{protocol} dnat {ip} to meta priority & f:ffff . {slot} map @{map}");
-        let dnat_to_random_slot = |slots: u32| dnat_to_slot(&format!("numgen random mod {slots}"));
-        let mut rules = vec![format!("ct mark set ct mark | {ADMITTED_FLOW_MARK:#010x}")];
-        if let Some(seconds) = class.affinity {
-            let key = self.affinity_key();
-            let [addresses, ports] = affinity_map_names(seconds);
-            rules.push(format!("{protocol} dnat to {key} map @{addresses}:{key} map @{ports}"));
-        }
-        if class.maglev {
-            rules.push(dnat_to_slot(&format!("jhash {ip} saddr mod {} seed {MAGLEV_SEED}", class.slots)));
-        } else {
-            // A rule that finds no element does not match, so the next one picks again.
-            let attempts = if class.guaranteed_slots() < class.slots { PICK_ATTEMPTS } else { 0 };
-            rules.extend(std::iter::repeat_n(dnat_to_random_slot(class.slots), attempts));
-            rules.push(dnat_to_random_slot(class.guaranteed_slots()));
-        }
-        rules.push(dnat_to_random_slot(1));
-        rules
-    }
-
     /// Returns the rules that run after DNAT to record session affinity.
     fn settle_rules(&self) -> Vec<String> {
         let mut rules = vec![format!("ct mark & {OWN_FLOW_MARK:#010x} == 0x00000000 return")];
@@ -363,7 +332,7 @@ impl StructureBuilder<'_> {
                 "ct status dnat meta priority & fff0:0 != none meta priority & f:ffff == @{}",
                 Set::Sticky(*seconds).name()
             );
-            let key = self.affinity_key();
+            let key = affinity_key(self.family);
             let [addresses, ports] = affinity_map_names(*seconds);
             rules.push(format!("{sticky} update @{addresses} {{ {key} : {} daddr }}", self.family_keyword()));
             rules.push(format!("{sticky} update @{ports} {{ {key} : th dport }}"));

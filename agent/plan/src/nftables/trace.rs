@@ -308,6 +308,7 @@ impl<'a> Tracer<'a> {
         match statement {
             Statement::State(name, negated) => (name == "new") != *negated,
             Statement::IsDnat => state.translated,
+            Statement::FirstAttempt(matches) => *matches,
             Statement::ServiceFlow(negated) => state.is_service_flow != *negated,
             Statement::Interface(bridged) => !bridged,
             Statement::HasClass => state.pool_tag >> CLASS_SHIFT != 0,
