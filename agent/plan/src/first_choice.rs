@@ -6,6 +6,7 @@
 
 use crate::NodeFacts;
 use crate::hash::fnv;
+use crate::planned_port::PlannedPort;
 use crate::service::{Backend, PortPlan};
 use fairlead_proto::view::EndpointList;
 use std::net::SocketAddr;
@@ -21,17 +22,17 @@ pub(crate) fn is_needed(plan: &PortPlan) -> bool {
 /// Returns the endpoint of each bucket, in the order of their numbers from 0 to 255. Returns `None` if the port needs no
 /// common first choice, or has too many `backends`.
 pub(crate) fn buckets(
-    plan: &PortPlan,
+    port: &PlannedPort,
     backends: &[Backend],
     endpoints: &EndpointList,
     facts: &NodeFacts,
 ) -> Option<Vec<SocketAddr>> {
-    if !is_needed(plan) || backends.len() > MAX_ENDPOINTS {
+    if !port.shares_first_choice || backends.len() > MAX_ENDPOINTS {
         return None;
     }
     // Other nodes know a container of this host by its published port.
     let common_name = |address: SocketAddr| {
-        let published = facts.host.published.host_port(plan.protocol, address, &facts.node_ips);
+        let published = facts.host.published.host_port(port.plan.protocol, address, &facts.node_ips);
         published.filter(|_| endpoints.with_ip(address.ip()).is_empty()).unwrap_or(address).to_string()
     };
     let named: Vec<(String, &Backend)> =
@@ -55,7 +56,7 @@ mod tests {
     use super::*;
     use crate::Family;
     use crate::published::PublishedPort;
-    use crate::service::{Protocol, plan_ports};
+    use crate::service::{Protocol, plan_service};
     use fairlead_proto::v1::{Endpoint, EndpointPort, ServiceItem, ServicePort};
     use fairlead_proto::view::ServiceView;
 
@@ -79,8 +80,8 @@ mod tests {
             ..Default::default()
         };
         let service = ServiceView::new(&item, (1..).zip(weights).map(endpoint).collect());
-        let plan = &plan_ports(&service, facts, "", Family::V4)[0];
-        buckets(plan, &plan.cluster, &service.endpoints, facts).unwrap()
+        let port = &plan_service(&service, facts, "", Family::V4)[0];
+        buckets(port, &port.plan.cluster, &service.endpoints, facts).unwrap()
     }
 
     #[test]

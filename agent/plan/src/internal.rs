@@ -2,3 +2,4 @@
 
 pub use crate::eligibility::{Scope, chosen_endpoints};
 pub use crate::endpoint_state::{Disguise, EndpointState, Rank};
+pub use crate::retry::{FrontendPatience, Patience, unusual_patience};

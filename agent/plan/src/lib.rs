@@ -28,9 +28,11 @@ pub mod nftables;
 #[path = "../../packet_path.rs"]
 mod packet_path;
 pub mod plane;
+mod planned_port;
 mod protocol;
 pub mod published;
 pub mod release;
+mod retry;
 pub mod service;
 mod service_index;
 pub mod slow_start;

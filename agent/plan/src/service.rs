@@ -4,6 +4,7 @@
 
 use crate::eligibility::{Eligibility, Tier, select};
 use crate::endpoint_state::Rank;
+use crate::planned_port::PlannedPort;
 pub use crate::protocol::Protocol;
 use crate::{Family, NodeFacts};
 use fairlead_proto::model::annotations::{self, Scheduler};
@@ -102,10 +103,16 @@ pub fn is_large(service: &ServiceView) -> bool {
 /// Plans every port of `service` in one family. Returns nothing if the Service has no ClusterIP in that family.
 #[must_use]
 pub fn plan_ports(service: &ServiceView, facts: &NodeFacts, zone: &str, family: Family) -> Vec<PortPlan> {
+    plan_service(service, facts, zone, family).into_iter().map(|port| port.plan).collect()
+}
+
+/// Like [`plan_ports`], for the planners.
+pub(crate) fn plan_service(service: &ServiceView, facts: &NodeFacts, zone: &str, family: Family) -> Vec<PlannedPort> {
     let item = &service.item();
     let ports = plan_frontends(item, facts, family);
     let endpoints: Vec<Endpoint> = if ports.is_empty() { Vec::new() } else { service.endpoints.values().collect() };
-    let add_endpoints = |(port, mut plan): (&ServicePort, PortPlan)| {
+    let add_endpoints = |(port, mut planned): (&ServicePort, PlannedPort)| {
+        let plan = &mut planned.plan;
         let mut by_address: BTreeMap<SocketAddr, Eligibility> = BTreeMap::new();
         for endpoint in &endpoints {
             let address = target_address(endpoint, port, facts).filter(|to| Family::from_ip(to.ip()) == family);
@@ -113,25 +120,25 @@ pub fn plan_ports(service: &ServiceView, facts: &NodeFacts, zone: &str, family: 
             let new = Eligibility::new(endpoint, plan.protocol, &facts.node_name, zone);
             by_address.entry(address).and_modify(|best| *best = new.max(*best)).or_insert(new);
         }
-        [plan.cluster, plan.local] = policy_tiers(&plan, item).map(|tiers| {
+        [plan.cluster, plan.local] = policy_tiers(plan, item).map(|tiers| {
             let mut backends = select_backends(&by_address, tiers);
             let divisor = weight_divisor(service, item, backends.iter().map(|backend| backend.weight));
             backends.iter_mut().for_each(|backend| backend.weight /= divisor);
             backends
         });
-        plan.kept = draining_endpoints(&plan, &by_address);
+        plan.kept = draining_endpoints(plan, &by_address);
         plan.has_endpoints = by_address.values().any(|endpoint| endpoint.rank > Rank::Unusable);
-        plan
+        planned
     };
     ports.into_iter().map(add_endpoints).collect()
 }
 
-/// Like [`plan_ports`], but leaves out the endpoints.
+/// Like [`plan_service`], but leaves out the endpoints.
 pub(crate) fn plan_frontends<'a>(
     item: &'a ServiceItem,
     facts: &NodeFacts,
     family: Family,
-) -> Vec<(&'a ServicePort, PortPlan)> {
+) -> Vec<(&'a ServicePort, PlannedPort)> {
     let mut cluster_ips = parse_addresses(&item.cluster_ips, family);
     if cluster_ips.is_empty() {
         return Vec::new();
@@ -161,7 +168,7 @@ pub(crate) fn plan_frontends<'a>(
             kept: Vec::new(),
             has_endpoints: false,
         };
-        ports.push((port, plan));
+        ports.push((port, PlannedPort::new(plan, item, family)));
     }
     ports
 }

@@ -3,7 +3,7 @@
 use crate::iptables::port::PortCompiler;
 use crate::iptables::rule::{NetMatch, Rule, Target};
 use crate::iptables::{ChainNames, Table};
-use crate::service::{PortPlan, plan_ports};
+use crate::service::{PortPlan, plan_service};
 use crate::{Family, NodeFacts};
 use fairlead_proto::view::ServiceView;
 use ipnet::IpNet;
@@ -138,9 +138,9 @@ impl ServiceRules {
 pub fn compile(view: &ServiceView, facts: &NodeFacts, zone: &str) -> ServiceRules {
     let for_family = |family| {
         let mut rules = FamilyRules::default();
-        for plan in plan_ports(view, facts, zone, family) {
-            PortCompiler { plan: &plan, facts, family, endpoints: &view.endpoints }.compile(&mut rules);
-            rules.ports.push(plan);
+        for port in plan_service(view, facts, zone, family) {
+            PortCompiler { port: &port, facts, endpoints: &view.endpoints }.compile(&mut rules);
+            rules.ports.push(port.plan);
         }
         rules
     };

@@ -3,7 +3,8 @@
 use crate::ipvs::server::{VirtualServer, VirtualServerId, encode_mark};
 use crate::ipvs::set::{Element, Set};
 use crate::ipvs::shared_resources::MarkAllocator;
-use crate::service::{PortPlan, Protocol, plan_ports};
+use crate::planned_port::PlannedPort;
+use crate::service::{PortPlan, Protocol, plan_service};
 use crate::{Family, NodeFacts};
 use fairlead_proto::view::ServiceView;
 use ipnet::IpNet;
@@ -143,8 +144,8 @@ impl Rules {
     ) -> Self {
         let mut compiler = Compiler { facts, previous, marks, rules: Self::default() };
         for family in Family::ALL {
-            for plan in plan_ports(view, facts, zone, family) {
-                compiler.add_port(&plan, family);
+            for port in plan_service(view, facts, zone, family) {
+                compiler.add_port(&port);
             }
         }
         compiler.rules
@@ -166,10 +167,11 @@ struct ExternalServers {
 }
 
 impl Compiler<'_> {
-    fn add_port(&mut self, plan: &PortPlan, family: Family) {
+    fn add_port(&mut self, port: &PlannedPort) {
+        let plan = &port.plan;
         self.add_cluster_ips(plan);
         let node_ips: Vec<IpAddr> =
-            self.facts.node_ips.iter().filter(|ip| Family::from_ip(**ip) == family).copied().collect();
+            self.facts.node_ips.iter().filter(|ip| Family::from_ip(**ip) == port.family).copied().collect();
         let (cluster, local) =
             (VirtualServer::from_plan(plan, &plan.cluster), VirtualServer::from_plan(plan, &plan.local));
         let servers = ExternalServers {

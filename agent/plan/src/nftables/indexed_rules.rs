@@ -10,6 +10,7 @@ use crate::nftables::excerpt::Excerpt;
 use crate::nftables::pool::Pool;
 use crate::nftables::rules::{PartialPool, PoolIdAllocator, Port, Rules, is_maglev, keeps_pools};
 use crate::nftables::slot_table::SlotTable;
+use crate::planned_port::PlannedPort;
 use crate::service::{Backend, PortPlan, Protocol, is_large, plan_frontends, policy_tiers, weight_divisor};
 use crate::service_index::{Backends, ServiceIndex};
 use crate::{Family, NodeFacts};
@@ -52,7 +53,7 @@ impl IndexedRules {
         is_large(view) && {
             let item = view.item();
             let mut ports = Family::ALL.into_iter().flat_map(|family| plan_frontends(&item, facts, family));
-            ports.next().is_some_and(|(_, plan)| !is_maglev(&plan))
+            ports.next().is_some_and(|(_, port)| !is_maglev(&port.plan))
         }
     }
 
@@ -79,12 +80,11 @@ impl IndexedRules {
     /// Compiles `view`, reusing the pool IDs and slot positions of these rules.
     pub fn updated(&self, view: &ServiceView, facts: &NodeFacts, zone: &str, pool_ids: &mut PoolIdAllocator) -> Self {
         let item = view.item();
-        let in_family = |family| plan_frontends(&item, facts, family).into_iter().map(move |port| (family, port));
-        let plans: Vec<_> = Family::ALL.into_iter().flat_map(in_family).collect();
-        let service_ports = plans.iter().map(|(family, (port, _))| (*family, *port));
+        let plans: Vec<_> = Family::ALL.into_iter().flat_map(|family| plan_frontends(&item, facts, family)).collect();
+        let service_ports = plans.iter().map(|(port, planned)| (planned.family, *port));
         let index = self.index.updated(&view.endpoints, service_ports, facts, zone);
         let mut ports = Vec::with_capacity(plans.len());
-        for (family, (port, frontends)) in plans {
+        for (port, PlannedPort { plan: frontends, family, .. }) in plans {
             let endpoints = index.port(family, port);
             let old = self.ports.iter().find(|old| old.family == family && keeps_pools(&old.frontends, &frontends));
             let mut policies = old.map(|old| old.policies.clone()).unwrap_or_default();

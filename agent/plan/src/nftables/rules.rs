@@ -7,7 +7,8 @@ use crate::nftables::detour;
 pub use crate::nftables::packed_rules::PackedRules;
 use crate::nftables::pool::{Pool, maglev_table, reassign_slots, weighted_slots};
 use crate::nftables::set::{Bytes, CLASS_SHIFT, POOL_MASK, Set};
-use crate::service::{Backend, PortPlan, is_large, plan_ports};
+use crate::planned_port::PlannedPort;
+use crate::service::{Backend, PortPlan, is_large, plan_service};
 use crate::{Family, NodeFacts, first_choice};
 use fairlead_proto::model::annotations::Scheduler;
 use fairlead_proto::view::ServiceView;
@@ -103,9 +104,9 @@ impl Rules {
         pool_ids: &mut PoolIdAllocator,
     ) -> Self {
         let mut for_family = |family| {
-            let plans = plan_ports(view, facts, zone, family);
+            let ports = plan_service(view, facts, zone, family);
             let before = old.map_or(&[][..], |old| old.family(family));
-            plans.into_iter().map(|plan| Port::with_pools(plan, view, facts, before, pool_ids)).collect()
+            ports.into_iter().map(|port| Port::with_pools(port, view, facts, before, pool_ids)).collect()
         };
         Self { v4: for_family(Family::V4), v6: for_family(Family::V6) }
     }
@@ -173,15 +174,16 @@ impl Rules {
 
 impl Port {
     fn with_pools(
-        mut plan: PortPlan,
+        planned: PlannedPort,
         view: &ServiceView,
         facts: &NodeFacts,
         before: &[Self],
         pool_ids: &mut PoolIdAllocator,
     ) -> Self {
-        let old = before.iter().find(|port| keeps_pools(&port.plan, &plan));
+        let plan = &planned.plan;
+        let old = before.iter().find(|port| keeps_pools(&port.plan, plan));
         // A large Service's table would have to be computed again for each change of an endpoint.
-        let hashes_clients = is_maglev(&plan) || (first_choice::is_needed(&plan) && !is_large(view));
+        let hashes_clients = is_maglev(plan) || (planned.shares_first_choice && !is_large(view));
         let mut pool = |old: Option<&Pool>, endpoints: &[Backend]| {
             if endpoints.is_empty() {
                 return None;
@@ -189,7 +191,7 @@ impl Port {
             let id = old.map(|pool| pool.id).or_else(|| pool_ids.allocate())?;
             let before = old.map_or(&[][..], |pool| &pool.slots);
             let slots = if hashes_clients {
-                first_choice::buckets(&plan, endpoints, &view.endpoints, facts)
+                first_choice::buckets(&planned, endpoints, &view.endpoints, facts)
                     .unwrap_or_else(|| maglev_table(endpoints))
             } else {
                 reassign_slots(before, &weighted_slots(endpoints))
@@ -198,6 +200,7 @@ impl Port {
         };
         let cluster = pool(old.and_then(|old| old.cluster.as_ref()), &plan.cluster);
         let local = pool(old.and_then(|old| old.local.as_ref()), &plan.local);
+        let mut plan = planned.plan;
         if hashes_clients {
             plan.scheduler = Some(Scheduler::Maglev);
         }

@@ -18,9 +18,9 @@
 
 use crate::host::{OWN_FLOW_MARK, TransitGuard};
 use crate::nftables::class::Class;
-use crate::nftables::{diff, pick};
 use crate::nftables::op::Op;
 use crate::nftables::set::{Set, family_name};
+use crate::nftables::{diff, pick};
 use crate::packet_path::stages::{self, Stage};
 use crate::service::Protocol;
 use crate::{Family, NodeFacts};
