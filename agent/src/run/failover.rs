@@ -1,5 +1,5 @@
 //! Starts the tasks of fast failover: outlier ejection, address announcement, path probes and host monitoring.
-//! The connection counters start here too, because they share a table with these tasks.
+//! The connection counters and retries start here too, because they share a table with these tasks.
 
 use super::context::Context;
 use crate::error::AgentError;
@@ -8,6 +8,7 @@ use crate::failover::path_probe;
 use crate::load_balancer::address_hook;
 use crate::load_balancer::announce;
 use crate::services::outlier;
+use crate::services::patience;
 use crate::services::shared_table::SharedTable;
 use crate::services::traffic;
 use crate::sync::Failover;
@@ -38,6 +39,14 @@ pub(super) async fn start(context: &Context, tasks: &mut Tasks) -> Failover {
     let counters = traffic::start(context, &options.traffic, tasks, cancel);
     failover.traffic = options.traffic.clone();
     let shared_table = SharedTable::new(mode, inventory.clone(), counters);
+
+    let context = patience::Context {
+        facts: facts.clone(),
+        namespace: namespace.clone(),
+        shared: shared.clone(),
+        shared_table: shared_table.clone(),
+    };
+    patience::start(context, tasks, cancel);
 
     let context = outlier::Context {
         mode,

@@ -71,10 +71,18 @@ pub const METRICS: &[Metric] = &[
         "fairlead_service_connections_denied_total",
         "Connections that a NetworkPolicy dropped, by Service port.",
     ),
+    labelled_counter(
+        "fairlead_service_connection_retries_total",
+        "Attempts that an endpoint refused and that were tried again, by Service port.",
+    ),
     labelled_counter("fairlead_endpoint_connections_total", "New connections and flows, by Service port and endpoint."),
     labelled_counter(
         "fairlead_endpoint_connection_failures_total",
         "Connections that were refused or got no answer, by Service port and endpoint.",
+    ),
+    labelled_counter(
+        "fairlead_endpoint_connection_retries_total",
+        "Attempts that an endpoint refused and that were tried again, by Service port and endpoint.",
     ),
     labelled_counter(
         "fairlead_policy_denials_total",

@@ -153,6 +153,16 @@ impl TableKeeper {
         Ok(())
     }
 
+    /// Asks `nft` whether it could install `table`, which the caller means to do next. Changes nothing.
+    ///
+    /// # Errors
+    /// `nft` rejects the table, or cannot be run.
+    pub fn try_out(&self, table: &Table) -> Result<(), KernelError> {
+        // The kernel briefly lists the table of a trial, which must not pass for drift.
+        self.inventory.want_table(self.id);
+        run(None, "nft", &["--check", "--file", "-"], &table.script(self.id)).map(drop)
+    }
+
     /// Writes the whole table, whatever the kernel has.
     fn write(&mut self, wanted: &Table) -> Result<(), KernelError> {
         if wanted.has_maps()

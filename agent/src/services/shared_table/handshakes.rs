@@ -65,8 +65,17 @@ pub(super) fn select_forwarded() -> String {
     format!("{} ct direction reply jump answer-leaves", is_handshake())
 }
 
-/// Adds the sets and chains. `count_reply` is the counters' rule for an answer that leaves.
-pub(super) fn add_to(table: &mut Table, family: Family, is_ipvs: bool, count_reply: Option<String>) {
+/// The rules that other features have for a SYN-ACK.
+#[derive(Default)]
+pub(super) struct AnswerRules {
+    /// Runs for each answer that reaches its client.
+    pub record: Option<String>,
+    /// Runs for an answer that is forwarded, which the counters do not see otherwise.
+    pub count_forwarded: Option<String>,
+}
+
+/// Adds the sets and chains.
+pub(super) fn add_to(table: &mut Table, family: Family, is_ipvs: bool, answer_rules: AnswerRules) {
     let address_type = address_type(family);
     let declare = |TimedSet { name, timeout }| {
         let milliseconds = timeout.as_millis();
@@ -82,12 +91,13 @@ pub(super) fn add_to(table: &mut Table, family: Family, is_ipvs: bool, count_rep
         format!("meta l4proto tcp {endpoint} @unanswered update @retried {{ {endpoint} }}"),
         format!("meta l4proto tcp add @unanswered {{ {endpoint} }}"),
     ];
-    let record_answer = vec![
+    let mut record_answer = vec![
         format!("meta l4proto tcp delete @unanswered {{ {endpoint} }}"),
         format!("meta l4proto tcp delete @retried {{ {endpoint} }}"),
         format!("meta l4proto tcp update @answered {{ {endpoint} }}"),
         format!("meta l4proto tcp update @in-use {{ {endpoint} }}"),
     ];
+    record_answer.extend(answer_rules.record);
     let mut classify =
         vec![format!("ct direction original tcp window != {PROBE_WINDOW} {endpoint} != @answered goto client-syn")];
     if !is_ipvs {
@@ -112,7 +122,7 @@ pub(super) fn add_to(table: &mut Table, family: Family, is_ipvs: bool, count_rep
             format!("meta l4proto tcp update @forwarded {{ {endpoint} }}"),
             "jump answer".to_owned(),
         ];
-        leaves.extend(count_reply);
+        leaves.extend(answer_rules.count_forwarded);
         table.chains.push(TableChain::regular("answer-arrives", arrives));
         table.chains.push(TableChain::regular("answer-leaves", leaves));
     }

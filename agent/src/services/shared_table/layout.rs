@@ -1,6 +1,8 @@
 //! Puts the features' rules together, and plans the base chains that lead to them. Pure.
 
-use super::{handshakes, probe_answers};
+use super::handshakes::{self, AnswerRules};
+use super::probe_answers;
+use super::retries::{Hiding, Retries, RetryScope};
 use crate::kernel::keeper::{Set, Table, TableChain, match_service_flow};
 use crate::packet_path::stages;
 use crate::plan::Family;
@@ -22,23 +24,58 @@ pub(super) struct Layout {
     pub family: Family,
     pub is_ipvs: bool,
     pub answers_probes: bool,
+    /// `None` if the host cannot run the rules for retries.
+    pub hiding: Option<Hiding>,
+    /// See [`Retries::marks_retries`].
+    pub marks_retries: bool,
+    pub retry_scope: RetryScope,
     pub pool_addresses: BTreeSet<IpAddr>,
 }
 
 impl Layout {
+    /// Returns the layout without the rules that not every host can run.
+    pub fn basic(family: Family, is_ipvs: bool) -> Self {
+        Self {
+            family,
+            is_ipvs,
+            answers_probes: false,
+            hiding: None,
+            marks_retries: false,
+            retry_scope: RetryScope::default(),
+            pool_addresses: BTreeSet::new(),
+        }
+    }
+
     /// Returns the table. Without a `scope`, it does not count connections.
     pub fn table(&self, scope: Option<&Scope>) -> Table {
         let mut table = Table::default();
+        let counting = scope.map(|scope| counting_rules(self.family, self.is_ipvs, scope));
+        let retries = self.hiding.map(|hiding| Retries {
+            family: self.family,
+            hiding,
+            marks_retries: self.marks_retries,
+            scope: &self.retry_scope,
+        });
+
         let mut opening = vec![handshakes::select()];
-        let mut count_reply = None;
-        if let Some(scope) = scope {
-            let counting = counting_rules(self.family, self.is_ipvs, scope);
-            opening.extend([counting.count_attempt, counting.count_reply.clone()]);
-            count_reply = Some(counting.count_reply);
+        let mut answer_rules = AnswerRules::default();
+        opening.extend(counting.as_ref().map(|counting| counting.count_attempt.clone()));
+        if let Some(retries) = retries {
+            if counting.is_none() {
+                opening.extend(retries.mark_probes());
+            }
+            // These come before the count of replies, because a hidden refusal is no failure.
+            opening.extend(Retries::select());
+            answer_rules.record = Some(retries.record_answer());
+            retries.add_to(&mut table, counting.as_ref().map(|counting| counting.count_retry.clone()));
+        }
+        if let Some(counting) = counting {
+            opening.push(counting.count_reply.clone());
+            answer_rules.count_forwarded = Some(counting.count_reply);
             table.sets.extend(counting.sets);
             table.chains.extend(counting.chains);
         }
-        handshakes::add_to(&mut table, self.family, self.is_ipvs, count_reply);
+        handshakes::add_to(&mut table, self.family, self.is_ipvs, answer_rules);
         table.chains.push(TableChain::regular("opening", opening));
         if self.answers_probes {
             probe_answers::add_to(&mut table, self.family, self.is_ipvs);
@@ -130,14 +167,19 @@ fn add_ipvs_base_chains(table: &mut Table) {
 
 /// Returns the table without the rules that iptables can stand in for. A host can be tested with it.
 pub(crate) fn sample_table() -> Table {
-    let layout = Layout { family: Family::V4, is_ipvs: false, answers_probes: false, pool_addresses: BTreeSet::new() };
-    layout.table(Some(&Scope::default()))
+    Layout::basic(Family::V4, false).table(Some(&Scope::default()))
 }
 
 /// Returns the tables of a node with every feature on.
 #[cfg(test)]
 pub(crate) fn all_tables(is_ipvs: bool) -> Vec<(crate::kernel::keeper::TableFamily, Table)> {
-    let layout = Layout { family: Family::V4, is_ipvs, answers_probes: true, pool_addresses: BTreeSet::new() };
+    let layout = Layout {
+        answers_probes: true,
+        hiding: Some(Hiding::WrongAcknowledgment),
+        marks_retries: !is_ipvs,
+        retry_scope: RetryScope { waiting: [(10, BTreeSet::new())].into(), ..RetryScope::default() },
+        ..Layout::basic(Family::V4, is_ipvs)
+    };
     vec![(Family::V4.into(), layout.table(Some(&Scope::default())))]
 }
 
@@ -148,8 +190,7 @@ mod tests {
 
     #[test]
     fn fallback_guards_the_pools_without_the_other_features() {
-        let mut layout =
-            Layout { family: Family::V4, is_ipvs: false, answers_probes: false, pool_addresses: BTreeSet::new() };
+        let mut layout = Layout::basic(Family::V4, false);
         assert!(layout.pools_only().is_none());
 
         layout.pool_addresses.insert("192.0.2.80".parse().unwrap());

@@ -4,32 +4,37 @@
 //! |---|---|
 //! | Outlier ejection | `handshakes` |
 //! | Connection counters | Those of [`crate::services::traffic`] |
+//! | Retries of refused connections | `retries` |
 //! | Path probes | `probe_answers` |
 //! | Address pools | In `layout`, which also has the base chains |
 //!
 //! Invariants:
 //! - A packet of an established connection leaves each base chain at its first rule.
-//! - Only set elements change while the agent runs, so the counters keep their values.
+//! - Only set elements change while the agent runs, so the counters keep their values. The exception is a Service that
+//!   is the first or the last to wait for a certain time.
 //! - A part that the host cannot run is left out, and the others still work.
 
 pub(crate) mod handshakes;
 mod layout;
 pub(crate) mod probe_answers;
+mod retries;
 
 #[cfg(test)]
 pub(crate) use layout::all_tables;
 pub(crate) use layout::sample_table;
+pub(crate) use retries::RetryScope;
 
 use crate::kernel::KernelError;
 use crate::kernel::catalog::PROBES_TABLE;
 use crate::kernel::keeper::{self, Inventory, Table, TableKeeper};
+use crate::kernel::linux::NftSocket;
 use crate::kernel::linux::wire::parse_address;
-use crate::kernel::linux::{NftSocket, run};
 use crate::plan::Family;
 use crate::plan::host::OUTLIER_TABLE;
 use crate::services::traffic::{CounterTables, Installation, Scope};
 use fairlead_proto::lock::MutexExt as _;
 use layout::{Layout, POOL_ADDRESSES};
+use retries::Hiding;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
@@ -38,22 +43,33 @@ use std::time::{Duration, Instant};
 /// The pause before counters are tried again on a host that has rejected them.
 const COUNTERS_RETRY_DELAY: Duration = Duration::from_secs(120);
 
+/// The combinations of the optional parts, best first: whether the table answers probes, and how it hides a refusal.
+const OPTIONAL_PARTS: [(bool, Option<Hiding>); 4] = [
+    (true, Some(Hiding::WrongAcknowledgment)),
+    (false, Some(Hiding::WrongAcknowledgment)),
+    (false, Some(Hiding::Drop)),
+    (true, None),
+];
+
 /// The tables of both families. Clones share them.
 ///
 /// The methods block, and every call must come from a thread in the rules' network namespace.
 #[derive(Clone)]
 pub(crate) struct SharedTable {
     is_ipvs: bool,
+    is_nftables: bool,
     inventory: Inventory,
     counters: CounterTables,
+    /// Has a lock of its own, so that setting it never waits for `nft`.
+    retry_scopes: Arc<Mutex<BTreeMap<Family, RetryScope>>>,
     families: Arc<Mutex<BTreeMap<Family, FamilyTable>>>,
 }
 
 struct FamilyTable {
     layout: Layout,
     keeper: TableKeeper,
-    /// Whether the host has been asked if it can run the rules that answer probes.
-    has_checked_probes: bool,
+    /// Whether the host has been asked which optional parts it can run.
+    has_checked_host: bool,
     /// The table with counters, and the scope that it was planned for.
     planned: Option<(Arc<Scope>, Table)>,
     /// The kernel's handle of the table that was last written from here.
@@ -64,7 +80,14 @@ struct FamilyTable {
 
 impl SharedTable {
     pub(crate) fn new(mode: &str, inventory: Inventory, counters: CounterTables) -> Self {
-        Self { is_ipvs: mode == "ipvs", inventory, counters, families: Arc::default() }
+        Self {
+            is_ipvs: mode == "ipvs",
+            is_nftables: mode == "nftables",
+            inventory,
+            counters,
+            retry_scopes: Arc::default(),
+            families: Arc::default(),
+        }
     }
 
     /// Returns the families that have Services, and therefore need the table.
@@ -75,7 +98,26 @@ impl SharedTable {
     /// Installs or repairs the table of a family.
     pub(crate) fn sync(&self, family: Family) -> Result<(), KernelError> {
         let mut families = self.families.locked();
-        families.entry(family).or_insert_with(|| self.new_family(family)).sync(&self.counters)
+        let table = families.entry(family).or_insert_with(|| self.new_family(family));
+        let retry_scope = self.retry_scope(family);
+        if table.layout.retry_scope != retry_scope {
+            table.layout.retry_scope = retry_scope;
+            table.planned = None;
+        }
+        table.sync(&self.counters)
+    }
+
+    /// Sets the scope that the next [`Self::sync`] installs, and returns whether it has changed. Does not block.
+    pub(crate) fn set_retry_scope(&self, family: Family, scope: RetryScope) -> bool {
+        let mut scopes = self.retry_scopes.locked();
+        let current = scopes.entry(family).or_default();
+        let has_changed = *current != scope;
+        *current = scope;
+        has_changed
+    }
+
+    fn retry_scope(&self, family: Family) -> RetryScope {
+        self.retry_scopes.locked().get(&family).cloned().unwrap_or_default()
     }
 
     /// Makes the tables drop the packets for these addresses that no NAT chain can refuse.
@@ -98,15 +140,20 @@ impl SharedTable {
     pub(crate) fn answers_probes(&self, family: Family) -> Option<bool> {
         let families = self.families.locked();
         let table = families.get(&family)?;
-        table.has_checked_probes.then_some(table.layout.answers_probes)
+        table.has_checked_host.then_some(table.layout.answers_probes)
     }
 
     fn new_family(&self, family: Family) -> FamilyTable {
-        let pool_addresses = installed_pool_addresses(family);
+        let layout = Layout {
+            marks_retries: self.is_nftables,
+            retry_scope: self.retry_scope(family),
+            pool_addresses: installed_pool_addresses(family),
+            ..Layout::basic(family, self.is_ipvs)
+        };
         FamilyTable {
-            layout: Layout { family, is_ipvs: self.is_ipvs, answers_probes: false, pool_addresses },
+            layout,
             keeper: TableKeeper::new(&self.inventory, family.into(), OUTLIER_TABLE),
-            has_checked_probes: false,
+            has_checked_host: false,
             planned: None,
             own_handle: None,
             retry_counters_at: None,
@@ -116,8 +163,8 @@ impl SharedTable {
 
 impl FamilyTable {
     fn sync(&mut self, counters: &CounterTables) -> Result<(), KernelError> {
-        if !self.has_checked_probes {
-            self.check_probes()?;
+        if !self.has_checked_host {
+            self.choose_optional_parts()?;
         }
         if self.sync_with_counters(counters)? {
             return Ok(());
@@ -134,16 +181,26 @@ impl FamilyTable {
         Ok(())
     }
 
-    /// Asks `nft` whether it could write the rules that answer probes. A user namespace, for example, forbids them.
-    fn check_probes(&mut self) -> Result<(), KernelError> {
-        let script = Layout { answers_probes: true, ..self.layout.clone() }.table(None).script(self.keeper.id());
-        match run(None, "nft", &["--check", "--file", "-"], &script) {
-            Ok(_) => self.layout.answers_probes = true,
-            // `nft` hung or could not be started, which says nothing about the kernel.
-            Err(error @ KernelError::Run { .. }) => return Err(error),
-            Err(error) => tracing::debug!(%error, "nftables cannot answer path probes, so iptables does"),
+    /// Asks `nft` which optional parts it could write. A user namespace, for example, forbids changing a packet's headers.
+    fn choose_optional_parts(&mut self) -> Result<(), KernelError> {
+        for (answers_probes, hiding) in OPTIONAL_PARTS {
+            let layout = Layout { answers_probes, hiding, ..self.layout.clone() };
+            match self.keeper.try_out(&layout.table(None)) {
+                Ok(()) => {
+                    self.layout = layout;
+                    break;
+                }
+                // `nft` hung or could not be started, which says nothing about the kernel.
+                Err(error @ KernelError::Run { .. }) => return Err(error),
+                Err(error) => {
+                    tracing::debug!(%error, answers_probes, ?hiding, "nftables lacks a feature; trying without")
+                }
+            }
         }
-        self.has_checked_probes = true;
+        if self.layout.hiding.is_none() {
+            tracing::warn!("nftables rejects the rules for retries, so clients see the refusals of endpoints");
+        }
+        self.has_checked_host = true;
         Ok(())
     }
 

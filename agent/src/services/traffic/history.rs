@@ -85,7 +85,7 @@ impl History {
 }
 
 #[allow(clippy::cast_precision_loss, reason = "a minute has far fewer than 2^52 connections")]
-fn figures(Counts { connections, refused, unanswered, denied }: Counts, duration: Duration) -> TrafficFigures {
+fn figures(Counts { connections, refused, unanswered, denied, retried }: Counts, duration: Duration) -> TrafficFigures {
     // An agent that has only just started must not report a huge rate.
     let seconds = duration.as_secs_f64().max(1.0);
     TrafficFigures {
@@ -93,7 +93,7 @@ fn figures(Counts { connections, refused, unanswered, denied }: Counts, duration
         refused,
         unanswered,
         denied,
-        retried: 0,
+        retried,
         connections_per_second: connections as f64 / seconds,
         failures_per_second: (refused + unanswered) as f64 / seconds,
     }

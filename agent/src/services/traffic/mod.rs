@@ -1,6 +1,6 @@
 //! Counts the new connections to Services, for `fairlead top` and for Prometheus.
 //!
-//! 1. The kernel counts attempts, answers and refusals in nftables sets (`rules`), whatever the data plane is. Those
+//! 1. The kernel counts attempts, answers, refusals and retries in nftables sets (`rules`), whatever the data plane is. Those
 //!    rules are part of the shared table, and [`CounterTables`] connects the two modules.
 //! 2. The `task` reads the sets, and `tally` turns two readings into the connections and failures between them.
 //! 3. `services` finds the Service of each and keeps the totals, which `prometheus` renders.
@@ -21,7 +21,7 @@ mod tables;
 mod tally;
 mod task;
 
-pub(crate) use rules::{Scope, counting_rules};
+pub(crate) use rules::{Scope, counting_rules, not_clients};
 pub(crate) use tables::{CounterTables, Installation};
 pub(crate) use task::Context;
 

@@ -18,6 +18,7 @@ fn render_ports(services: &Services) -> String {
     let mut connections = Samples::new("fairlead_service_connections_total");
     let mut failures = Samples::new("fairlead_service_connection_failures_total");
     let mut denied = Samples::new("fairlead_service_connections_denied_total");
+    let mut retries = Samples::new("fairlead_service_connection_retries_total");
     let shows_idle_ports = services.port_totals().nth(MAX_IDLE_PORTS).is_none();
     for (name, port, total) in services.port_totals() {
         if total == Counts::default() && !shows_idle_ports {
@@ -30,13 +31,15 @@ fn render_ports(services: &Services) -> String {
         failures.add(&[namespace, service, port, ("reason", "refused")], total.refused);
         failures.add(&[namespace, service, port, ("reason", "unanswered")], total.unanswered);
         denied.add(&[namespace, service, port], total.denied);
+        retries.add(&[namespace, service, port], total.retried);
     }
-    connections.render(METRICS) + &failures.render(METRICS) + &denied.render(METRICS)
+    [connections, failures, denied, retries].map(|samples| samples.render(METRICS)).concat()
 }
 
 fn render_endpoints(services: &Services) -> String {
     let mut connections = Samples::new("fairlead_endpoint_connections_total");
     let mut failures = Samples::new("fairlead_endpoint_connection_failures_total");
+    let mut retries = Samples::new("fairlead_endpoint_connection_retries_total");
     for (name, port, endpoint, total) in services.endpoint_totals() {
         let (port, endpoint) = (port_label(port), endpoint.to_string());
         // The Prometheus Operator sets the label `endpoint` itself.
@@ -44,8 +47,9 @@ fn render_endpoints(services: &Services) -> String {
             [("namespace", name.namespace.as_str()), ("service", &name.name), ("port", &port), ("address", &endpoint)];
         connections.add(&labels, total.connections);
         failures.add(&labels, total.refused + total.unanswered);
+        retries.add(&labels, total.retried);
     }
-    connections.render(METRICS) + &failures.render(METRICS)
+    [connections, failures, retries].map(|samples| samples.render(METRICS)).concat()
 }
 
 /// Returns `80` for TCP, and `53/UDP` for another protocol.

@@ -1,7 +1,7 @@
 //! Plans the nftables sets and chains that count connections, and parses the keys of those sets. Pure.
 //!
-//! A connection's first packet counts as an *attempt*, and the first reply as an *answer* or a *refusal*. All three have
-//! the same key: the client, the frontend and the endpoint. Clients outside the cluster have the unspecified address.
+//! A connection's first packet counts as an *attempt*, and the first reply as an *answer* or a *refusal*, or as a
+//! *retry* if the node hides the refusal from the client. All have the same key: the client, the frontend and the endpoint. Clients outside the cluster have the unspecified address.
 //! Each protocol has its own sets, because `nft` cannot list a key of more than five fields.
 //!
 //! A connection for which the node has no endpoint is *unserved*. It is counted before the data plane rejects it, since
@@ -51,6 +51,7 @@ pub(super) struct CounterSet {
 const TCP_ATTEMPTS: CounterSet = CounterSet::new("tcp-attempts", Stage::Attempt, Protocol::Tcp);
 const TCP_ANSWERS: CounterSet = CounterSet::new("tcp-answers", Stage::Answer, Protocol::Tcp);
 const TCP_REFUSALS: CounterSet = CounterSet::new("tcp-refusals", Stage::Refusal, Protocol::Tcp);
+const TCP_RETRIES: CounterSet = CounterSet::new("tcp-retries", Stage::Retry, Protocol::Tcp);
 const UDP_ATTEMPTS: CounterSet = CounterSet::new("udp-attempts", Stage::Attempt, Protocol::Udp);
 const UDP_REFUSALS: CounterSet = CounterSet::new("udp-refusals", Stage::Refusal, Protocol::Udp);
 const SCTP_ATTEMPTS: CounterSet = CounterSet::new("sctp-attempts", Stage::Attempt, Protocol::Sctp);
@@ -59,7 +60,7 @@ pub(super) const UNSERVED: CounterSet = CounterSet { name: "unserved", stage: St
 /// The sets of first packets.
 pub(super) const ATTEMPT_SETS: [CounterSet; 4] = [TCP_ATTEMPTS, UDP_ATTEMPTS, SCTP_ATTEMPTS, UNSERVED];
 /// The sets of replies. Many UDP applications never reply, so the answers of UDP would say nothing.
-pub(super) const REPLY_SETS: [CounterSet; 3] = [TCP_ANSWERS, TCP_REFUSALS, UDP_REFUSALS];
+pub(super) const REPLY_SETS: [CounterSet; 4] = [TCP_ANSWERS, TCP_REFUSALS, TCP_RETRIES, UDP_REFUSALS];
 
 impl CounterSet {
     const fn new(name: &'static str, stage: Stage, protocol: Protocol) -> Self {
@@ -94,6 +95,8 @@ pub(crate) struct CountingRules {
     pub count_attempt: String,
     /// The rule for the replies of connections that are not assured yet.
     pub count_reply: String,
+    /// The rule for a refusal that is hidden from its client.
+    pub count_retry: String,
     pub sets: Vec<Set>,
     pub chains: Vec<TableChain>,
 }
@@ -106,10 +109,11 @@ pub(crate) fn counting_rules(family: Family, is_ipvs: bool, scope: &Scope) -> Co
     let is_first = "ct status & confirmed != confirmed ct direction original";
     let count_attempt = format!("{is_first} {is_translated}{} goto count-attempt", match_bits(ADMITTED_FLOW_MARK));
     let count_reply = format!("ct direction reply {is_translated}ct mark & {COUNTED_MARK:#x} == 0 goto count-reply");
+    let count_retry = format!("ct mark & {COUNTED_MARK:#x} == 0 jump count-{}", TCP_RETRIES.name);
     let mut chains = planner.attempt_chains();
     chains.extend(planner.reply_chains());
     chains.extend(planner.unserved_chains());
-    CountingRules { count_attempt, count_reply, sets: planner.sets(scope), chains }
+    CountingRules { count_attempt, count_reply, count_retry, sets: planner.sets(scope), chains }
 }
 
 /// Whether a key has the client's address.
@@ -162,7 +166,8 @@ impl Planner {
             let sets = [TCP_ATTEMPTS, UDP_ATTEMPTS, SCTP_ATTEMPTS];
             sets.map(|set| format!("{} {} return", match_protocol(set), self.update(set, client)))
         };
-        let mut rules: Vec<String> = self.not_clients().map(|matches| format!("{matches} {} return", settle())).into();
+        let mut rules: Vec<String> =
+            not_clients(self.family).map(|matches| format!("{matches} {} return", settle())).into();
         if self.family == Family::V4 {
             // Queries to the node-local resolver are translated and marked like a Service's connections.
             rules.push(format!("ct original ip daddr {DNS_ADDRESS} return"));
@@ -194,7 +199,12 @@ impl Planner {
             format!("{is_icmp_refusal} ct protocol udp goto count-udp-refusals"),
         ];
         let mut chains = vec![TableChain::regular("count-reply", classify)];
-        let with_attempts = [(TCP_ANSWERS, TCP_ATTEMPTS), (TCP_REFUSALS, TCP_ATTEMPTS), (UDP_REFUSALS, UDP_ATTEMPTS)];
+        let with_attempts = [
+            (TCP_ANSWERS, TCP_ATTEMPTS),
+            (TCP_REFUSALS, TCP_ATTEMPTS),
+            (TCP_RETRIES, TCP_ATTEMPTS),
+            (UDP_REFUSALS, UDP_ATTEMPTS),
+        ];
         for (set, attempts) in with_attempts {
             let outside_chain = format!("count-outside-{}", set.name);
             let count = |client, otherwise: &str| {
@@ -222,7 +232,7 @@ impl Planner {
             format!("{ip} daddr . meta l4proto . th dport @external-addresses goto count-unserved"),
             "meta l4proto . th dport @node-ports fib daddr type local goto count-unserved".to_owned(),
         ];
-        let mut count: Vec<String> = self.not_clients().map(|matches| format!("{matches} return")).into();
+        let mut count: Vec<String> = not_clients(self.family).map(|matches| format!("{matches} return")).into();
         count.push("meta l4proto != { tcp, udp, sctp } return".to_owned());
         count.push(format!("{} {} return", self.match_outside(), self.update(UNSERVED, Client::Outside)));
         count.push(format!("{} return", self.match_outside()));
@@ -234,18 +244,6 @@ impl Planner {
             chains.push(TableChain::base(&name, stages::COUNT_UNSERVED, hook, select.clone()));
         }
         chains
-    }
-
-    /// Returns the matches for first packets that are no client's attempt.
-    fn not_clients(&self) -> [String; 3] {
-        let hop_limit = if self.family == Family::V4 { "ip ttl" } else { "ip6 hoplimit" };
-        [
-            format!("{hop_limit} {}-{PROBE_HOP_LIMIT}", PROBE_HOP_LIMIT - MAX_HOPS),
-            // The path probes of version 0.3.0 have only this mark.
-            format!("tcp window {PROBE_WINDOW}"),
-            // Conntrack also picks up connections that it has forgotten.
-            "tcp flags & (syn | ack) != syn".to_owned(),
-        ]
     }
 
     fn match_outside(&self) -> String {
@@ -269,6 +267,18 @@ impl Planner {
         let frontend = format!("ct original {ip} daddr . ct original proto-dst");
         format!("ct original {ip} saddr{mask} . {frontend} . ct reply {ip} saddr . ct reply proto-src")
     }
+}
+
+/// Returns the matches for first packets that are no client's attempt.
+pub(crate) fn not_clients(family: Family) -> [String; 3] {
+    let hop_limit = if family == Family::V4 { "ip ttl" } else { "ip6 hoplimit" };
+    [
+        format!("{hop_limit} {}-{PROBE_HOP_LIMIT}", PROBE_HOP_LIMIT - MAX_HOPS),
+        // The path probes of version 0.3.0 have only this mark.
+        format!("tcp window {PROBE_WINDOW}"),
+        // Conntrack also picks up connections that it has forgotten.
+        "tcp flags & (syn | ack) != syn".to_owned(),
+    ]
 }
 
 /// `nft` needs this match before a key with conntrack's ports, to know their type.

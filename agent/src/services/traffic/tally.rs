@@ -43,6 +43,8 @@ pub(super) enum Stage {
     Attempt,
     Answer,
     Refusal,
+    /// A refusal that was hidden from the client.
+    Retry,
 }
 
 /// One of the kernel's counters.
@@ -63,6 +65,8 @@ pub(super) struct Counts {
     pub unanswered: u64,
     /// These are not among the `connections`.
     pub denied: u64,
+    /// Nor are these, because the client's next attempt is.
+    pub retried: u64,
 }
 
 impl AddAssign for Counts {
@@ -71,6 +75,7 @@ impl AddAssign for Counts {
         self.refused += other.refused;
         self.unanswered += other.unanswered;
         self.denied += other.denied;
+        self.retried += other.retried;
     }
 }
 
@@ -83,12 +88,14 @@ pub(super) struct Tally {
 #[derive(Default)]
 struct FlowState {
     /// The last value of the counter of each [`Stage`].
-    seen: [Option<Seen>; 3],
+    seen: [Option<Seen>; 4],
     /// The counts that the current reading has found so far.
     new: Counts,
     /// The attempts that are neither replied to nor counted as unanswered. Replies are read later than attempts, so it
     /// can be negative.
     open: i64,
+    /// The retries whose attempts have not been deducted from the connections, because another reading has them.
+    undeducted_retries: u64,
     waiting: Option<Waiting>,
     /// The clients' sockets whose handshakes were last listed, each with the time of its first listing, or with `None` once it
     /// has counted.
@@ -118,7 +125,7 @@ impl Tally {
         }
         let mut changed = Vec::new();
         self.flows.retain(|flow, state| {
-            let mut counts = std::mem::take(&mut state.new);
+            let mut counts = state.take_counts();
             match (flow.endpoint, flow.protocol) {
                 (None, _) => counts.refused = counts.connections,
                 (Some(_), Protocol::Tcp) => counts.unanswered = state.take_unanswered(now),
@@ -187,13 +194,25 @@ impl FlowState {
             self.open += signed;
             return;
         }
-        if counter.stage == Stage::Refusal {
-            self.new.refused += added;
+        match counter.stage {
+            Stage::Refusal => self.new.refused += added,
+            Stage::Retry => self.new.retried += added,
+            Stage::Attempt | Stage::Answer => {}
         }
         self.open -= signed;
         if let Some(waiting) = &mut self.waiting {
             waiting.attempts -= signed;
         }
+    }
+
+    /// Returns the counts of the current reading. An attempt that was retried is not a connection.
+    fn take_counts(&mut self) -> Counts {
+        let mut counts = std::mem::take(&mut self.new);
+        self.undeducted_retries += counts.retried;
+        let deducted = self.undeducted_retries.min(counts.connections);
+        self.undeducted_retries -= deducted;
+        counts.connections -= deducted;
+        counts
     }
 
     /// Returns how many of the open attempts have been listed for their whole time, and closes them.
@@ -285,6 +304,15 @@ mod tests {
             let counts = self.tally.advance(counters, at(now)).pop().map(|(_, counts)| counts).unwrap_or_default();
             [counts.connections, counts.refused, counts.unanswered]
         }
+    }
+
+    #[test]
+    fn retried_attempt_is_neither_a_connection_nor_a_failure() {
+        let mut readings = Readings::new(Protocol::Tcp);
+        assert_eq!(readings.read(1, &[(Attempt, 5, 1), (Answer, 2, 1), (Stage::Retry, 3, 1)]), [2, 0, 0]);
+        // Replies are read after attempts, so a retry can come before its attempt.
+        assert_eq!(readings.read(2, &[(Attempt, 5, 1), (Answer, 2, 1), (Stage::Retry, 4, 2)]), [0, 0, 0]);
+        assert_eq!(readings.read(9, &[(Attempt, 7, 3), (Answer, 3, 3), (Stage::Retry, 4, 2)]), [1, 0, 0]);
     }
 
     #[test]
