@@ -1,5 +1,6 @@
 //! Puts the figures of a traffic report into words, for `top`, `why` and the web UI. Pure.
 
+use crate::client::plural::counted_as;
 use fairlead_proto::v1::{CallerTraffic, EndpointTraffic, TrafficFigures, TrafficReport};
 use std::collections::BTreeMap;
 
@@ -19,6 +20,14 @@ pub fn total(report: &TrafficReport) -> TrafficFigures {
 pub fn failure_share(figures: &TrafficFigures) -> f64 {
     // An attempt counts as unanswered two seconds after it was made, so a window can have more failures than attempts.
     share(figures.failures(), figures.connections.max(figures.failures()))
+}
+
+/// Says that `count` attempts were retried.
+pub fn describe_retries(count: u64) -> String {
+    format!(
+        "{} refused by an endpoint and retried, unnoticed by the clients",
+        counted_as(count, "attempt was", "attempts were")
+    )
 }
 
 /// Returns an endpoint's share of the connections to its Service port, from 0 to 1.

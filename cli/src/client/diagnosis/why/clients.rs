@@ -5,7 +5,7 @@
 use super::{MAX_LISTED, ServiceFacts};
 use crate::client::diagnosis::findings::Finding;
 use crate::client::plural::{counted, counted_as};
-use crate::client::traffic::{caller_name, describe_uncounted, failure_share, share, total};
+use crate::client::traffic::{caller_name, describe_retries, describe_uncounted, failure_share, share, total};
 use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::model::annotations::SCHEDULER;
 use fairlead_proto::v1::{Endpoint, Service, TrafficFigures, TrafficReport};
@@ -36,12 +36,27 @@ pub fn check_clients(facts: &ServiceFacts) -> Vec<Finding> {
     };
     let details = [summary.details.clone(), describe_uncounted(report)].concat();
     let mut findings = vec![summary.with_details(details)];
+    findings.extend(check_retries(report, total.retried));
     findings.extend(check_lockout(&total));
     // The nodes that are missing may be the ones that use an endpoint.
     if report.uncounted_nodes.is_empty() && !report.truncated {
         findings.extend(check_idle_endpoints(facts, report, total.connections));
     }
     findings
+}
+
+/// Names the endpoints whose refusals were retried. That is no warning, because every restart causes some.
+fn check_retries(report: &TrafficReport, retried: u64) -> Option<Finding> {
+    if retried == 0 {
+        return None;
+    }
+    let mut by_endpoint: Vec<(u64, &str)> =
+        report.endpoints.iter().map(|it| (it.figures.unwrap_or_default().retried, it.address.as_str())).collect();
+    by_endpoint.retain(|(count, _)| *count > 0);
+    by_endpoint.sort_by_key(|(count, _)| std::cmp::Reverse(*count));
+    let details = by_endpoint.iter().take(MAX_LISTED).map(|(count, address)| format!("{address} refused {count}"));
+    let text = format!("in the last minute, {}", describe_retries(retried));
+    Some(Finding::note(text).with_details(details.collect()))
 }
 
 /// Warns if NetworkPolicies have denied nearly all attempts of the last minute.
@@ -93,7 +108,8 @@ fn failure_details(report: &TrafficReport) -> Vec<String> {
 
 /// Reports the ready endpoints that had none of the Service's `connections`, although their weight is due many.
 fn check_idle_endpoints(facts: &ServiceFacts, report: &TrafficReport, connections: u64) -> Option<Finding> {
-    let used = report.endpoints.iter().filter(|it| it.figures.is_some_and(|figures| figures.connections > 0));
+    let was_tried = |figures: TrafficFigures| figures.connections > 0 || figures.retried > 0;
+    let used = report.endpoints.iter().filter(|it| it.figures.is_some_and(was_tried));
     let used_pods: BTreeSet<&str> = used.clone().map(|it| it.pod.as_str()).collect();
     let used_ips: BTreeSet<IpAddr> = used.filter_map(|it| Some(it.address.parse::<SocketAddr>().ok()?.ip())).collect();
     // Pods on one host can share its address, and a dual-stack pod has two, of which its clients may use one.

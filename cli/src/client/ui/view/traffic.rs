@@ -80,7 +80,7 @@ fn last_minute(report: &TrafficReport) -> Markup {
         html! {
             div .figures id=(id) {
                 h3 { (heading) " in the last minute" }
-                (table(&[names, &["Share", "Connections", "Refused", "Unanswered", "Denied"]].concat(), rows))
+                (table(&[names, &["Share", "Connections", "Refused", "Unanswered", "Denied", "Retried"]].concat(), rows))
                 @if count > PAGE_SIZE { p .muted { "and " (count - PAGE_SIZE) " more" } }
             }
         }
@@ -97,12 +97,13 @@ fn last_minute(report: &TrafficReport) -> Markup {
 }
 
 fn figure_cells(figures: Option<TrafficFigures>, share: f64) -> Markup {
-    let TrafficFigures { connections, refused, unanswered, denied, .. } = figures.unwrap_or_default();
+    let TrafficFigures { connections, refused, unanswered, denied, retried, .. } = figures.unwrap_or_default();
     html! {
         td .share { progress value=(format!("{share:.3}")) aria-hidden="true" {} " " (format_share(share)) }
         td { (connections) }
         td .failed[refused > 0] { (refused) }
         td .failed[unanswered > 0] { (unanswered) }
         td .failed[denied > 0] { (denied) }
+        td { (retried) }
     }
 }

@@ -3,8 +3,8 @@
 use crate::client::plural::counted;
 use crate::client::table::Aligner;
 use crate::client::traffic::{
-    caller_kind, caller_name, describe_uncounted, endpoint_name, endpoint_share, failure_share, format_port,
-    format_rate, format_share, total,
+    caller_kind, caller_name, describe_retries, describe_uncounted, endpoint_name, endpoint_share, failure_share,
+    format_port, format_rate, format_share, total,
 };
 use fairlead_proto::v1::{
     CallerTraffic, EndpointTraffic, GetTrafficRequest, PortTraffic, TrafficFigures, TrafficReport,
@@ -71,6 +71,9 @@ fn summary(request: &GetTrafficRequest, report: &TrafficReport) -> String {
         total.failures(),
         counted(report.nodes, "node")
     );
+    if total.retried > 0 {
+        text += &format!("Besides, {}.\n", describe_retries(total.retried));
+    }
     if total.denied > 0 {
         text += &format!("NetworkPolicies denied {} more; see `fairlead policy denials`.\n", total.denied);
     }
@@ -117,14 +120,17 @@ fn table(columns: &[&str], rows: Vec<Row>, limit: usize, width: usize) -> Option
         return None;
     }
     let hidden = rows.len().saturating_sub(limit);
+    let has_retried = rows.iter().any(|(_, figures)| figures.is_some_and(|figures| figures.retried > 0));
     let has_denied = rows.iter().any(|(_, figures)| figures.is_some_and(|figures| figures.denied > 0));
-    let headings = columns.iter().chain(&FIGURE_COLUMNS).chain(has_denied.then_some(&"DENIED"));
+    let rare_columns = [has_retried.then_some(&"RETRIED"), has_denied.then_some(&"DENIED")];
+    let headings = columns.iter().chain(&FIGURE_COLUMNS).chain(rare_columns.into_iter().flatten());
     let mut lines = vec![headings.map(ToString::to_string).collect()];
     for (mut cells, figures) in rows.into_iter().take(limit) {
         let figures = figures.unwrap_or_default();
         cells.push(format_rate(figures.connections_per_second));
         cells.extend([figures.connections, figures.refused, figures.unanswered].map(|count| count.to_string()));
         cells.push(format_share(failure_share(&figures)));
+        cells.extend(has_retried.then(|| figures.retried.to_string()));
         cells.extend(has_denied.then(|| figures.denied.to_string()));
         lines.push(cells);
     }
@@ -206,6 +212,7 @@ fn with_figures(mut entry: Value, figures: Option<TrafficFigures>) -> Value {
     entry["connections"] = figures.connections.into();
     entry["refused"] = figures.refused.into();
     entry["unanswered"] = figures.unanswered.into();
+    entry["retried"] = figures.retried.into();
     entry["denied"] = figures.denied.into();
     entry["connectionsPerSecond"] = figures.connections_per_second.into();
     entry["failuresPerSecond"] = figures.failures_per_second.into();
@@ -246,6 +253,19 @@ mod tests {
         assert_eq!(Vec::from_iter(text(&request, &report, 1, usize::MAX).lines()), expected);
         let narrow = text(&request, &report, 1, 50);
         assert!(narrow.lines().all(|line| line.len() <= 50) && narrow.contains("FAILING"), "{narrow}");
+    }
+
+    #[test]
+    fn retries_are_shown_apart_from_failures() {
+        let figures = Some(TrafficFigures { connections: 60, retried: 7, ..TrafficFigures::default() });
+        let port = PortTraffic { service: "web".into(), figures, ..PortTraffic::default() };
+        let report = TrafficReport { ports: vec![port], nodes: 1, ..TrafficReport::default() };
+        let text = text(&GetTrafficRequest::default(), &report, 1, usize::MAX);
+        assert!(
+            text.contains("of which 0 failed") && text.contains("7 attempts were refused by an endpoint"),
+            "{text}"
+        );
+        assert!(text.contains("FAILING   RETRIED\n") && text.ends_with("0%        7\n"), "{text}");
     }
 
     #[test]
