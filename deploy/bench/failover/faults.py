@@ -14,6 +14,8 @@ from deploy.harness.load import Attempt, BusyConnections
 
 # A healthy connection takes a millisecond, and the quickest retry of any program comes after 300 ms.
 RETRY_SECONDS = 0.2
+# A connection that takes this long has waited for the timer that repeats a SYN.
+SLOW_SECONDS = 0.9
 # Long enough for the slowest program to recover.
 LINK_SECONDS, KILL_SECONDS, OWNER_SECONDS, MOVE_SECONDS = 14, 8, 7, 3
 PAUSES = (0.5, 1, 3)
@@ -25,6 +27,13 @@ Results = dict[str, list[Attempt]]
 
 def failed(results: Results) -> dict[str, float]:
     return {name: len(failures(attempts)) for name, attempts in results.items()}
+
+
+def slow_per_thousand(results: Results) -> dict[str, float]:
+    def count(attempts: list[Attempt]) -> int:
+        return sum(attempt.ended - attempt.started >= SLOW_SECONDS for attempt in attempts)
+
+    return {name: 1000 * count(attempts) / len(attempts) for name, attempts in results.items()}
 
 
 def last_opened(results: Results, since: float, select: Callable[[list[Attempt]], list[Attempt]]) -> dict[str, float]:
@@ -101,6 +110,10 @@ def process_killed(testbed: Testbed, figures: Figures) -> None:
     event = "backend process is killed"
     figures.add(Figure(event, "last failure after (s)", at_most=1), last_opened(results, killed, failures))
     figures.add(Figure(event, "failed connections", 0), failed(results))
+    # No load balancer can save a request that the process had accepted when it died.
+    refused = {name: [a for a in attempts if not a.connected] for name, attempts in results.items()}
+    figures.add(Figure(event, "of them, in connect()", 0, at_most=0), {FAIRLEAD: failed(refused)[FAIRLEAD]})
+    figures.add(Figure(event, "took a second, of 1,000", at_most=1), slow_per_thousand(results))
     testbed.wait_until_healthy()
 
 
