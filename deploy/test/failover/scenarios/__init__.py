@@ -12,6 +12,7 @@ from deploy.test.failover.scenarios import (  # noqa: F401
     pairs,
     priorities,
     random_faults,
+    retries,
     routed,
     systemd,
     systemd_exec,

@@ -116,7 +116,7 @@ def rolling_restart(lab):
     first.backend.start()
     lab.require("the first backend", lambda: lab.reach_problems(first.host, first.ip[4], BACKEND_PORT))
     second.backend.kill()
-    # A connection that is refused before the agent has noticed cannot be saved.
+    # A retry can reach the first backend only once the agent has readmitted it.
     since = time.monotonic() + (8 if lab.case.in_vm else 3)
     time.sleep(since - time.monotonic())
     for load in loads:
