@@ -381,7 +381,7 @@ mod tests {
             let annotations = names.iter().map(|name| (format!("fairlead.io/{name}"), "true".to_owned())).collect();
             let metadata = fairlead_proto::v1::ObjectMeta { annotations, ..Default::default() };
             let service = fairlead_proto::v1::Service { metadata: Some(metadata), ..Default::default() };
-            required_version(&crate::fixtures::create_command(service.into()))
+            required_version(&crate::fixtures::create_command(service))
         };
         assert_eq!(service(&["slow-start"]), 1);
         assert_eq!(service(&["outlier-ejection"]), FAILOVER_VERSION);
