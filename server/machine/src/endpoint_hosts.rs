@@ -1,12 +1,14 @@
-//! Counts a Service's usable endpoints on each node, for choosing the node that announces its address.
+//! Counts a Service's endpoints on each node, for choosing the node that announces its address.
 
 use fairlead_proto::v1::Endpoints;
 use rpds::RedBlackTreeMapSync as Map;
 use std::collections::BTreeMap;
 
-/// How many endpoints that accept new connections a node has.
+/// How many endpoints in each state a node has.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Counts {
+    /// All of them, including those that are not ready.
+    pub total: u32,
     pub ready: u32,
     pub serving: u32,
     /// Those that were in service until the host fell silent, and that its agent has not reported since.
@@ -34,6 +36,7 @@ impl EndpointHosts {
         for endpoint in record.endpoints.iter().filter(|endpoint| endpoint.weight != Some(0)) {
             let key = (endpoint.address.contains(':'), endpoint.node_name.clone());
             let mut counts = self.0.get(&key).cloned().unwrap_or_default();
+            counts.total = counts.total.saturating_add_signed(step);
             counts.ready = counts.ready.saturating_add_signed(step * i32::from(endpoint.ready));
             counts.serving = counts.serving.saturating_add_signed(step * i32::from(endpoint.serving));
             counts.unreachable = counts.unreachable.saturating_add_signed(step * i32::from(endpoint.unreachable));

@@ -6,7 +6,7 @@
 use crate::State;
 use crate::balancer_index::entries::{self, Announcer};
 use crate::endpoint_hosts::{Counts, EndpointHosts};
-use crate::version::{FALLBACKS_VERSION, FALSE_ALARMS_VERSION, TAKEOVER_VERSION};
+use crate::version::{FALLBACKS_VERSION, FALSE_ALARMS_VERSION, RETRIES_VERSION, TAKEOVER_VERSION};
 use fairlead_proto::model::pool::{MAX_ROUTED_NODES, ROUTED};
 use fairlead_proto::model::{Key, ObjectRef, annotations};
 use fairlead_proto::v1::{AddressAssignment, AddressPoolSpec, Kind};
@@ -23,6 +23,8 @@ pub(super) struct Election<'a> {
     pub routed: bool,
     /// Whether the address hook attaches the address. That is assumed if any of the pool's nodes has a hook.
     needs_hook: bool,
+    /// Whether any move gives clients with session affinity another endpoint, because all holders are Local too.
+    has_local_sessions: bool,
     holders: Vec<Holder>,
 }
 
@@ -34,7 +36,7 @@ struct Holder {
     local_endpoints: Option<EndpointHosts>,
 }
 
-/// Whether it counts against a node that it reports unserved Services, or has only backup endpoints.
+/// Whether it counts against a node that it reports unserved Services, has only backup endpoints, or is drained.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Drawbacks {
     Counted,
@@ -46,6 +48,9 @@ enum Drawbacks {
 pub(super) struct Fitness {
     /// ARP and NDP requests do not reach a node on another network.
     pub outside_subnet: bool,
+    /// All holders are Local, and none has a usable endpoint on the node. It can only be a successor, in case a pod
+    /// becomes ready while there is no server.
+    pub unready: bool,
     /// The number of holders that the node cannot serve, by its own report or for lack of a local endpoint. Before
     /// machine version 18, several count as one.
     pub unserved: usize,
@@ -54,6 +59,13 @@ pub(super) struct Fitness {
     pub terminating: bool,
     /// A Local holder has only backup endpoints on the node, the best of which has this priority.
     pub backup: Option<Reverse<i32>>,
+}
+
+impl Fitness {
+    /// Returns the part that follows from the cluster's objects, rather than from the node's own reports.
+    pub(super) fn of_objects(self) -> Self {
+        Self { outside_subnet: false, unserved: 0, ..self }
+    }
 }
 
 /// The sort key of a node. Lower is better, and earlier fields weigh more.
@@ -86,7 +98,26 @@ impl<'a> Election<'a> {
         let routed = spec.mode == ROUTED;
         let has_hook = |(_, node): (&str, &Announcer)| node.address_hook == Some(true) && selects(spec, node);
         let needs_hook = routed && spec.single_owner && state.balancers().announcers().any(has_hook);
-        Self { state, address, preferred, spec, routed, needs_hook, holders: holders.iter().map(holder).collect() }
+        let mut specs = holders.iter().filter_map(|object| object.as_service()?.spec.as_ref());
+        let has_local_sessions = specs.all(|spec| spec.is_external_traffic_local() && spec.has_client_ip_affinity());
+        let holders = holders.iter().map(holder).collect();
+        Self { state, address, preferred, spec, routed, needs_hook, has_local_sessions, holders }
+    }
+
+    /// Returns whether nodes that are drained, or lack a ready endpoint, remain a last resort.
+    pub(super) fn has_last_resorts(&self) -> bool {
+        self.state.machine_version() >= RETRIES_VERSION
+    }
+
+    /// Returns whether a node is drained, and a last resort.
+    pub(super) fn is_drained_last_resort(&self, name: &str) -> bool {
+        self.has_last_resorts() && self.state.balancers().announcer(name).is_some_and(|node| node.drained)
+    }
+
+    /// Returns whether the node `other` can announce the address, and is fitter than the node `name`.
+    pub(super) fn is_fitter(&self, other: &str, name: &str) -> bool {
+        let fitness = |name| self.fitness(name, self.state.balancers().announcer(name)?);
+        fitness(other).zip(fitness(name)).is_some_and(|(theirs, own)| theirs < own)
     }
 
     /// Returns the nodes that are not drained, and to which no other is superior.
@@ -119,7 +150,8 @@ impl<'a> Election<'a> {
             let fitness = if !is_new && self.waits_for(name, node) {
                 Fitness::default()
             } else {
-                self.weigh(name, node, drawbacks).filter(|fitness| !(is_new && fitness.drained))?
+                let may_be_drained = !is_new || self.has_last_resorts();
+                self.weigh(name, node, drawbacks).filter(|fitness| may_be_drained || !fitness.drained)?
             };
             Some(Rank {
                 fitness,
@@ -150,10 +182,32 @@ impl<'a> Election<'a> {
         self.weigh(name, node, Drawbacks::Counted)
     }
 
+    /// Returns the fitness of a node as a successor, for which an endpoint that is not ready is enough.
+    pub(super) fn successor_fitness(&self, name: &str, node: &Announcer) -> Option<Fitness> {
+        if let Some(fitness) = self.fitness(name, node) {
+            return Some(fitness);
+        }
+        let has_endpoint = |holder| self.counts(holder, name).is_some_and(|counts| counts.total > 0);
+        let may_recover = self.has_last_resorts() && self.is_able(name, node) && self.holders.iter().any(has_endpoint);
+        may_recover.then(|| Fitness {
+            outside_subnet: self.is_outside_subnet(node),
+            unready: true,
+            drained: node.drained,
+            ..Fitness::default()
+        })
+    }
+
+    pub(super) fn is_outside_subnet(&self, node: &Announcer) -> bool {
+        !self.routed && !node.has_subnet(self.address)
+    }
+
     /// Returns whether a node keeps the address through a silence of its host, until it has reported its pods again.
-    /// The move of a Routed address cuts its connections, which no return of the host would undo.
+    /// A move would cut the connections of a Routed address, or end local sessions, which no return would undo.
     fn waits_for(&self, name: &str, node: &Announcer) -> bool {
-        if !self.routed || node.drained || self.state.machine_version() < FALLBACKS_VERSION {
+        let version = self.state.machine_version();
+        let cuts_connections = self.routed && version >= FALLBACKS_VERSION;
+        let ends_sessions = self.has_local_sessions && version >= RETRIES_VERSION;
+        if node.drained || !(cuts_connections || ends_sessions) {
             return false;
         }
         let is_unreported = |holder| self.counts(holder, name).is_some_and(|counts| counts.unreachable > 0);
@@ -170,16 +224,20 @@ impl<'a> Election<'a> {
         self.backup_tier(name).is_some() && !self.fittest_nodes().contains(&name)
     }
 
-    fn weigh(&self, name: &str, node: &Announcer, drawbacks: Drawbacks) -> Option<Fitness> {
+    /// Returns whether a node can announce the address, whatever its endpoints are.
+    fn is_able(&self, name: &str, node: &Announcer) -> bool {
         let spec = self.spec;
         let supports_mode = if self.routed { node.routed } else { node.layer2 };
         let lacks_hook = self.needs_hook && node.address_hook == Some(false);
-        let is_able = supports_mode
+        supports_mode
             && !lacks_hook
             && self.state.is_live(name)
             && selects(spec, node)
-            && (spec.interfaces.is_empty() || spec.interfaces.iter().any(|wanted| node.interfaces.contains(wanted)));
-        if !is_able {
+            && (spec.interfaces.is_empty() || spec.interfaces.iter().any(|wanted| node.interfaces.contains(wanted)))
+    }
+
+    fn weigh(&self, name: &str, node: &Announcer, drawbacks: Drawbacks) -> Option<Fitness> {
+        if !self.is_able(name, node) {
             return None;
         }
 
@@ -206,11 +264,14 @@ impl<'a> Election<'a> {
         if without_endpoint > 0 && (serves_none || !self.may_serve_some()) {
             return None;
         }
+        // A drain makes the node's endpoints terminating, so they are excused with it.
+        let is_drain_excused = node.drained && drawbacks == Drawbacks::Ignored && self.has_last_resorts();
         Some(Fitness {
-            outside_subnet: !self.routed && !node.has_subnet(self.address),
+            outside_subnet: self.is_outside_subnet(node),
+            unready: false,
             unserved: unserved.min(self.max_unserved()),
-            drained: node.drained,
-            terminating: terminating && self.state.machine_version() >= TAKEOVER_VERSION,
+            drained: node.drained && !is_drain_excused,
+            terminating: terminating && !is_drain_excused && self.state.machine_version() >= TAKEOVER_VERSION,
             backup: backup.filter(|_| drawbacks == Drawbacks::Counted),
         })
     }

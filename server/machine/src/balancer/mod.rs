@@ -44,7 +44,7 @@ pub(crate) struct Backlog {
     addresses: BTreeSet<IpAddr>,
     /// Pools whose status may have changed.
     pools: BTreeSet<String>,
-    witnesses: Vec<String>,
+    news: owners::News,
 }
 
 /// Recording changes.
@@ -68,15 +68,20 @@ impl Backlog {
     /// Records that a node's lease was opened or has expired.
     pub(crate) fn record_lease(&mut self, state: &State, node: &str) {
         if state.balancers().has_pools() {
-            self.nodes.insert(node.to_owned());
+            self.record_node(node);
         }
+    }
+
+    fn record_node(&mut self, node: &str) {
+        self.nodes.insert(node.to_owned());
+        self.news.changed_nodes.insert(node.to_owned());
     }
 
     /// Records that a record's index entries have changed.
     pub(crate) fn record_entries(&mut self, state: &State, old: &BTreeSet<Entry>, new: &BTreeSet<Entry>) {
         for entry in old.symmetric_difference(new) {
             match entry {
-                Entry::Announcer(node, _) => _ = self.nodes.insert(node.clone()),
+                Entry::Announcer(node, _) => self.record_node(node),
                 Entry::Used(address, _) => {
                     let Some(pool) = state.address_pool_at(*address) else { continue };
                     self.pools.insert(pool.to_owned());
@@ -100,7 +105,7 @@ impl Backlog {
 
     /// Prefers these nodes as new owners, because they are known to be alive.
     pub(crate) fn prefer(&mut self, witnesses: &[String]) {
-        self.witnesses = witnesses.iter().take(MAX_WITNESSES).cloned().collect();
+        self.news.witnesses = witnesses.iter().take(MAX_WITNESSES).cloned().collect();
     }
 
     fn record_release(&mut self, state: &State, pool: &str, address: IpAddr) {
@@ -206,14 +211,14 @@ impl Backlog {
             let others = state.balancers().holders(*address).filter(|holder| *holder != key);
             let holders: Vec<ObjectRef> =
                 others.filter_map(|holder| state.get(holder)).chain([object.clone()]).collect();
-            let mut assignment = owners::assignment(state, *address, &holders, &self.witnesses)?;
+            let mut assignment = owners::assignment(state, *address, &holders, &self.news)?;
             if !assignment.routed && owners::current(&holders, *address).is_none() {
                 assignment.skipped = allocate::skipped_for(service, *address);
             }
             Some(assignment)
         };
         let assignments: Vec<AddressAssignment> = allocation.addresses.iter().filter_map(assignment).collect();
-        Some(status::with_allocation(service, assignments, allocation.shortage, now))
+        Some(status::with_allocation(state, service, assignments, allocation.shortage, now))
     }
 
     /// Returns the holders of an address whose assignment is out of date, with the nodes that it should have.
@@ -222,8 +227,8 @@ impl Backlog {
         if holders.is_empty() {
             return Vec::new();
         }
-        let assignment = owners::assignment(state, address, &holders, &self.witnesses);
-        assignment.map(|assignment| outdated(&holders, &assignment, now)).unwrap_or_default()
+        let assignment = owners::assignment(state, address, &holders, &self.news);
+        assignment.map(|assignment| outdated(state, &holders, &assignment, now)).unwrap_or_default()
     }
 }
 
@@ -234,13 +239,13 @@ pub(crate) fn holders(state: &State, address: IpAddr) -> Vec<ObjectRef> {
 
 /// Returns the writes that give every holder of an address this assignment.
 pub(crate) fn holders_with(state: &State, address: IpAddr, assignment: &AddressAssignment, now: &str) -> Vec<Object> {
-    outdated(&holders(state, address), assignment, now)
+    outdated(state, &holders(state, address), assignment, now)
 }
 
-fn outdated(holders: &[ObjectRef], assignment: &AddressAssignment, now: &str) -> Vec<Object> {
+fn outdated(state: &State, holders: &[ObjectRef], assignment: &AddressAssignment, now: &str) -> Vec<Object> {
     let services = holders.iter().filter_map(|object| object.as_service());
     let outdated = services.filter(|service| !service.assignments.contains(assignment));
-    outdated.map(|service| status::with_assignment(service, assignment, now).into()).collect()
+    outdated.map(|service| status::with_assignment(state, service, assignment, now).into()).collect()
 }
 
 /// Returns true if two versions of a Service differ in nothing that allocation depends on.

@@ -4,15 +4,25 @@ use super::election::Election;
 use super::successors;
 use crate::State;
 use crate::balancer_index::entries::Announcer;
-use crate::version::{FALLBACKS_VERSION, FALSE_ALARMS_VERSION, TAKEOVER_VERSION};
+use crate::version::{FALLBACKS_VERSION, FALSE_ALARMS_VERSION, RETRIES_VERSION, TAKEOVER_VERSION};
 use fairlead_proto::model::ObjectRef;
 use fairlead_proto::model::pool::ROUTED;
 use fairlead_proto::v1::{AddressAssignment, FormerOwner};
 use std::cmp::Reverse;
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 /// Maximum number of former owners. Each is a hop for the packets of the oldest one's connections.
 const MAX_FORMER_OWNERS: usize = 4;
+
+/// What the present entry has told about the nodes.
+#[derive(Default)]
+pub(super) struct News {
+    /// The nodes that have reported an outage, and are therefore known to be alive.
+    pub witnesses: Vec<String>,
+    /// The nodes whose lease or `Announcer` has changed.
+    pub changed_nodes: BTreeSet<String>,
+}
 
 /// Returns the stored assignment of an address. While an entry updates the holders one by one, this is the newest.
 pub(crate) fn current(holders: &[ObjectRef], address: IpAddr) -> Option<&AddressAssignment> {
@@ -26,14 +36,17 @@ pub(super) fn assignment(
     state: &State,
     address: IpAddr,
     holders: &[ObjectRef],
-    witnesses: &[String],
+    news: &News,
 ) -> Option<AddressAssignment> {
     let pool = state.address_pool_at(address)?;
     let spec = state.address_pool(pool)?.spec.as_ref()?;
     let unassigned = AddressAssignment { never_owned: true, ..AddressAssignment::default() };
-    let current = current(holders, address).unwrap_or(&unassigned);
+    let mut current = current(holders, address).unwrap_or(&unassigned).clone();
     let election = Election::new(state, address, spec, holders);
-    let nodes = election.nodes(current, witnesses);
+    if current.nodes.iter().any(|owner| ends_last_resort(&election, owner, news)) {
+        current.last_resort = false;
+    }
+    let nodes = election.nodes(&current, &news.witnesses);
     let routed = spec.mode == ROUTED;
     let mut assignment = if routed || state.machine_version() < TAKEOVER_VERSION {
         let mut assignment = AddressAssignment { nodes, ..AddressAssignment::default() };
@@ -44,20 +57,34 @@ pub(super) fn assignment(
         assignment.successors = successors::choose(&election, &assignment);
         assignment
     } else {
-        let mut assignment = with_owner(state, current, nodes);
+        let mut assignment = with_owner(state, &current, nodes);
         assignment.successors = successors::choose(&election, &assignment);
-        let owners_tier = assignment.nodes.first().and_then(|owner| election.backup_tier(owner));
-        let backups = assignment.successors.iter().filter(|name| election.backup_tier(name) > owners_tier);
-        assignment.backups = backups.cloned().collect();
-        let looks_worse = |owner: &String| election.is_unserved_on(owner) || election.is_outranked_backup(owner);
-        assignment.last_resort = assignment.last_resort && assignment.nodes.iter().any(looks_worse);
+        assignment.last_resort =
+            assignment.last_resort && assignment.nodes.iter().any(|owner| looks_worse(&election, owner));
         assignment
     };
+    assignment.backups = successors::backups(&election, &assignment);
     assignment.services_without_endpoint = election.holders_without_endpoint(&assignment.nodes);
     (assignment.ip, assignment.pool) = (address.to_string(), pool.to_owned());
     (assignment.interfaces, assignment.routed) = (spec.interfaces.clone(), routed);
     assignment.single_owner = spec.single_owner;
     Some(assignment)
+}
+
+/// Returns whether an owner would lose the address, had it not taken it from the nodes that look better.
+fn looks_worse(election: &Election<'_>, owner: &str) -> bool {
+    if election.is_drained_last_resort(owner) {
+        let mut nodes = election.state.balancers().announcers();
+        return nodes.any(|(other, _)| election.is_fitter(other, owner));
+    }
+    election.is_unserved_on(owner) || election.is_outranked_backup(owner)
+}
+
+/// Returns whether a drained owner has to compete for the address again. It may only just have been drained, or a fitter
+/// node may have returned.
+fn ends_last_resort(election: &Election<'_>, owner: &str, news: &News) -> bool {
+    let matters = |node: &String| node == owner || election.is_fitter(node, owner);
+    election.is_drained_last_resort(owner) && news.changed_nodes.iter().any(matters)
 }
 
 /// Returns the assignment after a successor has taken the address over. The deposed owner becomes the last successor.
@@ -140,7 +167,9 @@ pub(super) fn affected_addresses(state: &State, node: &str) -> Vec<IpAddr> {
             }
         }
     }
-    let Some(candidate) = index.announcer(node).filter(|announcer| !announcer.drained && state.is_live(node)) else {
+    let has_last_resorts = state.machine_version() >= RETRIES_VERSION;
+    let is_candidate = |announcer: &&Announcer| state.is_live(node) && (has_last_resorts || !announcer.drained);
+    let Some(candidate) = index.announcer(node).filter(is_candidate) else {
         return addresses;
     };
     addresses.extend(index.vacant());
@@ -157,7 +186,7 @@ pub(super) fn affected_addresses(state: &State, node: &str) -> Vec<IpAddr> {
         }
     }
     for (name, other) in index.announcers() {
-        if !other.unserved.is_empty() {
+        if !other.unserved.is_empty() || (other.drained && has_last_resorts) {
             addresses.extend(announced_by(name).chain(index.succeeded_by(name)));
         } else if other.drained {
             addresses.extend(announced_by(name));

@@ -7,7 +7,7 @@ use crate::State;
 use crate::balancer_index::entries;
 use crate::conflicts::set_condition;
 use crate::derive::has_condition;
-use crate::version::{FAILOVER_VERSION, TAKEOVER_VERSION};
+use crate::version::{FAILOVER_VERSION, RETRIES_VERSION, TAKEOVER_VERSION};
 use fairlead_proto::model::pool::{ADDRESS_ANNOUNCED, ADDRESS_ASSIGNED, reason};
 use fairlead_proto::v1::{AddressAssignment, Condition, LoadBalancerIngress, Service};
 use std::net::IpAddr;
@@ -17,6 +17,7 @@ const MAX_NAMED_SKIPS: usize = 3;
 
 /// Returns the Service with new assignments.
 pub(super) fn with_allocation(
+    state: &State,
     service: &Service,
     assignments: Vec<AddressAssignment>,
     shortage: Option<Shortage>,
@@ -33,15 +34,15 @@ pub(super) fn with_allocation(
         }
     };
     update_condition(&mut updated, ADDRESS_ASSIGNED, assigned, now);
-    update_announced(&mut updated, now);
+    update_announced(state, &mut updated, now);
     updated
 }
 
 /// Returns the Service with its assignment of one address replaced.
-pub(super) fn with_assignment(service: &Service, assignment: &AddressAssignment, now: &str) -> Service {
+pub(super) fn with_assignment(state: &State, service: &Service, assignment: &AddressAssignment, now: &str) -> Service {
     let mut updated = service.clone();
     updated.assignments.iter_mut().filter(|old| old.ip == assignment.ip).for_each(|old| old.clone_from(assignment));
-    update_announced(&mut updated, now);
+    update_announced(state, &mut updated, now);
     updated
 }
 
@@ -127,7 +128,7 @@ fn describe_assigned(AddressAssignment { ip, pool, skipped, .. }: &AddressAssign
 }
 
 /// Returns the reason and message of `AddressAnnounced` for one address.
-fn describe_announced(assignment: &AddressAssignment, service: &Service) -> (&'static str, String) {
+fn describe_announced(state: &State, assignment: &AddressAssignment, service: &Service) -> (&'static str, String) {
     let AddressAssignment { ip, pool, nodes, probing, conflict, services_without_endpoint, .. } = assignment;
     let is_this_service = |path: &String| {
         let Some(metadata) = &service.metadata else { return false };
@@ -136,7 +137,8 @@ fn describe_announced(assignment: &AddressAssignment, service: &Service) -> (&'s
     match &nodes[..] {
         [] => {
             let endpoint = if entries::is_local(service) { " and has a ready endpoint" } else { "" };
-            let needs = format!("it needs a node that is ready, is not drained, matches pool {pool}{endpoint}");
+            let undrained = if state.machine_version() < RETRIES_VERSION { " is not drained," } else { "" };
+            let needs = format!("it needs a node that is ready,{undrained} matches pool {pool}{endpoint}");
             (reason::NO_ELIGIBLE_NODE, format!("no node can announce {ip}: {needs}"))
         }
         [node, ..] if !conflict.is_empty() => {
@@ -156,8 +158,8 @@ fn describe_announced(assignment: &AddressAssignment, service: &Service) -> (&'s
     }
 }
 
-fn update_announced(service: &mut Service, now: &str) {
-    let describe = |assignment| describe_announced(assignment, service);
+fn update_announced(state: &State, service: &mut Service, now: &str) {
+    let describe = |assignment| describe_announced(state, assignment, service);
     let (reasons, messages): (Vec<_>, Vec<_>) = service.assignments.iter().map(describe).unzip();
     let by_severity = [reason::NO_ELIGIBLE_NODE, reason::ADDRESS_CONFLICT, reason::ADDRESS_PROBING, reason::ANNOUNCED];
     let worst = by_severity.into_iter().find(|reason| reasons.contains(reason));

@@ -10,21 +10,30 @@ use fairlead_proto::model::pool::MAX_SUCCESSORS;
 use fairlead_proto::v1::AddressAssignment;
 use std::collections::BTreeSet;
 
-/// Returns the successors for an assignment that has its new owner and its old successors. Nodes that can serve the
-/// most holders come first, among those the ones whose endpoints have the highest priority, and then the preferred ones.
+/// Returns the successors for an assignment that has its new owner and its old successors. They are in the order of
+/// their [`Fitness`], and then of preference.
 pub(super) fn choose(election: &Election<'_>, assignment: &AddressAssignment) -> Vec<String> {
     let index = election.state.balancers();
-    let Some(owner) = assignment.nodes.first() else { return Vec::new() };
-    let has_subnet = index.announcer(owner).is_some_and(|node| node.has_subnet(election.address));
-    let outside_subnet = !election.routed && !has_subnet;
+    let owner = assignment.nodes.first();
+    // An address that has lost its last ready endpoint needs a node for the pod that recovers without servers.
+    let awaits_recovery = election.has_last_resorts() && !assignment.never_owned && !assignment.probing;
+    if owner.is_none() && !awaits_recovery {
+        return Vec::new();
+    }
+    let owners_node = owner.and_then(|owner| index.announcer(owner));
+    let outside_subnet = owners_node.is_some_and(|node| election.is_outside_subnet(node));
+    let seed = owner.map_or("", String::as_str);
     let address = election.address.to_string();
 
-    // A node that is drained or has only terminating endpoints would have to pass the address on at once.
     let best = Fitness { outside_subnet, ..Fitness::default() };
-    let is_lesser = |fitness: &Fitness| *fitness != best && best == Fitness { unserved: 0, backup: None, ..*fitness };
+    let is_lesser = |fitness: &Fitness| {
+        let is_on_network = owner.is_none() || fitness.outside_subnet == outside_subnet;
+        let is_in_service = !fitness.drained && !fitness.terminating;
+        *fitness != best && is_on_network && (is_in_service || election.has_last_resorts())
+    };
     // This visits every node, so it runs only if the best ones do not fill the list.
     let lesser = std::iter::once_with(|| {
-        let all = index.announcers().filter_map(|(name, node)| election.fitness(name, node));
+        let all = index.announcers().filter_map(|(name, node)| election.successor_fitness(name, node));
         all.filter(is_lesser).collect::<BTreeSet<Fitness>>()
     });
 
@@ -33,7 +42,7 @@ pub(super) fn choose(election: &Election<'_>, assignment: &AddressAssignment) ->
         let is_eligible = |(name, node): &(&str, &Announcer)| {
             let can_take_over = if election.routed { node.fallbacks } else { node.takeover };
             let is_owner = assignment.nodes.iter().any(|owner| owner == name);
-            can_take_over && !is_owner && election.fitness(name, node) == Some(wanted)
+            can_take_over && !is_owner && election.successor_fitness(name, node) == Some(wanted)
         };
         let not_preferred = assignment.successors.iter().filter(|name| !election.preferred.contains(name));
         let in_order = election.preferred.iter().chain(not_preferred);
@@ -43,7 +52,7 @@ pub(super) fn choose(election: &Election<'_>, assignment: &AddressAssignment) ->
             break;
         }
         let others = index.announcers().filter(is_eligible).filter(|(name, _)| !chosen.iter().any(|own| own == name));
-        let mut added: Vec<(u64, &str)> = others.map(|(name, _)| (hash(owner, name), name)).collect();
+        let mut added: Vec<(u64, &str)> = others.map(|(name, _)| (hash(seed, name), name)).collect();
         added.sort_unstable();
         added.truncate(MAX_SUCCESSORS - chosen.len());
         // The order differs by address, so that one owner's addresses spread when it fails.
@@ -52,6 +61,27 @@ pub(super) fn choose(election: &Election<'_>, assignment: &AddressAssignment) ->
     }
     chosen.truncate(MAX_SUCCESSORS);
     chosen
+}
+
+/// Returns the successors that only stand in for the owner, which takes the address back from them: those that are
+/// drained, or whose endpoints are unready, terminating or of a lower priority, unless the owner is no better.
+pub(super) fn backups(election: &Election<'_>, assignment: &AddressAssignment) -> Vec<String> {
+    let owner = assignment.nodes.first();
+    let successors = assignment.successors.iter();
+    if election.has_last_resorts() {
+        let standing = |name: &String| {
+            let node = election.state.balancers().announcer(name)?;
+            Some(election.successor_fitness(name, node)?.of_objects())
+        };
+        // An owner whose host is silent has no fitness, and one that has just returned no ready endpoint.
+        let owners = owner.and_then(standing).filter(|fitness| !fitness.unready).unwrap_or_default();
+        return successors.filter(|name| standing(name) > Some(owners)).cloned().collect();
+    }
+    if election.routed {
+        return Vec::new();
+    }
+    let owners_tier = owner.and_then(|owner| election.backup_tier(owner));
+    successors.filter(|name| election.backup_tier(name) > owners_tier).cloned().collect()
 }
 
 /// FNV-1a, followed by the finalizer of SplitMix64 so that similar names get unrelated values. Every member must compute

@@ -203,7 +203,8 @@ fn add_node_entries(entries: &mut BTreeSet<Entry>, address: IpAddr, assignment: 
     entries.extend(successors.iter().map(|node| Entry::Successor(node.clone(), address)));
     let lacks_successors = *generation != 0 && successors.len() < pool::MAX_SUCCESSORS;
     entries.extend(lacks_successors.then_some(Entry::LacksSuccessors(address)));
-    // A successor has ready endpoints, so it would have replaced an owner that has none.
+    // A successor with ready endpoints would have replaced an owner that has none. Where successors may lack them, every
+    // change of a node affects all Local addresses anyway.
     let may_be_terminating = is_local && (*routed || lacks_successors);
     let wanted_nodes = if *routed && !assignment.single_owner { pool::MAX_ROUTED_NODES } else { 1 };
     entries.extend((nodes.len() < wanted_nodes || may_be_terminating).then_some(Entry::Vacant(address)));

@@ -11,14 +11,14 @@ use fairlead_proto::v1::{AddressObservation, AddressReport, FailoverSupport};
 
 const ADDRESS: &str = "192.0.2.200";
 
-fn silence(world: &mut World, node: &str) {
+pub(super) fn silence(world: &mut World, node: &str) {
     let observed_lease = world.state().lease(node).unwrap().epoch;
     let outage = HostUnreachable.into();
     let expire = ExpireNode { node: node.into(), observed_lease, outage, may_return: true, witnesses: Vec::new() };
     assert_eq!(world.run(command::Kind::ExpireNode(expire)).outcome.rejection, None);
 }
 
-fn connect(world: &mut World, number: u8, change: impl FnOnce(&mut FailoverSupport)) {
+pub(super) fn connect(world: &mut World, number: u8, change: impl FnOnce(&mut FailoverSupport)) {
     let node = format!("n{number}");
     world.node_up(&node, &format!("192.168.0.{number}"));
     let mut host = announcing(&[("eth0", LAN)]);
@@ -29,7 +29,7 @@ fn connect(world: &mut World, number: u8, change: impl FnOnce(&mut FailoverSuppo
     assert_eq!(world.run(report(&node, host)).outcome.rejection, None);
 }
 
-fn pool(mode: &str) -> fairlead_proto::v1::AddressPool {
+pub(super) fn pool(mode: &str) -> fairlead_proto::v1::AddressPool {
     address_pool_with("lan", &[ADDRESS], |spec| {
         spec.mode = mode.into();
         spec.single_owner = mode == "Routed";
@@ -51,7 +51,7 @@ fn tiered(mode: &str, policy: &str) -> World {
     world
 }
 
-fn take_over(world: &mut World, node: &str, holder_answered: bool) {
+pub(super) fn take_over(world: &mut World, node: &str, holder_answered: bool) {
     let generation = held(world, "web").generation;
     let observation = AddressObservation::TakenOver.into();
     let report = AddressReport { ip: ADDRESS.into(), generation, observation, holder_answered, mac: String::new() };

@@ -10,6 +10,7 @@ mod expansion;
 mod fallbacks;
 mod hosts;
 mod large_services;
+mod last_resorts;
 mod lifecycle;
 mod node_addresses;
 mod nodes;

@@ -25,7 +25,7 @@ fn announced(world: &World, service: &str) -> Condition {
     condition(&world.service(service).status.unwrap().conditions, "AddressAnnounced").unwrap().clone()
 }
 
-fn set_drained(world: &mut World, node: &str, drained: bool) {
+pub(super) fn set_drained(world: &mut World, node: &str, drained: bool) {
     let annotations = if drained { labels(&[(DRAIN, "true")]) } else { labels(&[]) };
     world.update(change_metadata(&world.get(Kind::Node, node).unwrap(), |metadata| metadata.annotations = annotations));
 }

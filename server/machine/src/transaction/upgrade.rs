@@ -6,7 +6,9 @@ use super::{DirtyScope, Transaction};
 use crate::derive::{self, Rules};
 use crate::ranges::{Stack, family_of};
 use crate::state::Selection;
-use crate::version::{APPLICATIONS_VERSION, FALLBACKS_VERSION, FALSE_ALARMS_VERSION, LIMITS_VERSION, TAKEOVER_VERSION};
+use crate::version::{
+    APPLICATIONS_VERSION, FALLBACKS_VERSION, FALSE_ALARMS_VERSION, LIMITS_VERSION, RETRIES_VERSION, TAKEOVER_VERSION,
+};
 use fairlead_proto::model::ObjectRef;
 use fairlead_proto::model::annotations::PRIORITY;
 use fairlead_proto::v1::{Kind, Pod};
@@ -16,7 +18,7 @@ impl Transaction<'_> {
     pub(crate) fn upgrade_from(&mut self, old_version: u32, old_rules: Rules) {
         let new_version = self.state.machine_version();
         let reaches = |version: u32| old_version < version && new_version >= version;
-        if reaches(TAKEOVER_VERSION) || reaches(FALSE_ALARMS_VERSION) {
+        if reaches(TAKEOVER_VERSION) || reaches(FALSE_ALARMS_VERSION) || reaches(RETRIES_VERSION) {
             for (pool, _) in self.state.address_pools() {
                 self.dirty.balancers.record_addresses(self.state.balancers().assigned_from(pool));
             }
