@@ -147,7 +147,7 @@ impl EndpointState {
     /// Returns whether a node would use it as soon as its pod passed its probes, as far as the node can tell.
     #[must_use]
     pub fn awaits_readiness(self) -> bool {
-        self.condition == Condition::Unready && !self.is_terminating
+        self.condition == Condition::Unready
     }
 
     /// Returns whether it is active and its pod is ready. A Service can publish it as ready without that.

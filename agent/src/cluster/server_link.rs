@@ -47,7 +47,7 @@ struct Pending {
     /// The newest [`ConfirmView`] ID. Its answer also serves the older ones.
     confirm_id: u64,
     leave: Option<Leave>,
-    is_shutting_down: bool,
+    is_stopping: bool,
 }
 
 impl ServerLink {
@@ -105,7 +105,7 @@ impl ServerLink {
     /// Tells a server that the agent is stopping, and waits until the server closes the stream. Returns `false` if that
     /// takes more than 5 s.
     pub async fn leave(&self, leave: Leave) -> bool {
-        self.pending().is_shutting_down = leave.host_shutdown;
+        self.pending().is_stopping = true;
         self.pending().leave = Some(leave);
         self.0.wake.notify_one();
         let mut has_left = self.0.has_left.subscribe();
@@ -113,9 +113,9 @@ impl ServerLink {
         tokio::time::timeout(LEAVE_TIMEOUT, closed).await.unwrap_or(false)
     }
 
-    /// Returns whether the node is leaving because its host shuts down.
-    pub(crate) fn is_shutting_down(&self) -> bool {
-        self.pending().is_shutting_down
+    /// Returns whether the node is handing its traffic over, because its agent stops or its host shuts down.
+    pub(crate) fn is_stopping(&self) -> bool {
+        self.pending().is_stopping
     }
 
     /// Returns whether the node has left. Another stream would make it ready again.

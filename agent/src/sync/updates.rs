@@ -37,8 +37,8 @@ impl SyncClient {
         sender.start_spans(&mut parts, &self.greeting.hello.node_name);
         self.shared.apply_update(&parts)?;
         // Saving comes before publishing, so that a restart cannot roll the kernel back to an older view.
-        // The drain of a shutdown ends with the next boot, at which there may be no server to say so.
-        if !self.failover.link.is_shutting_down() {
+        // A handover ends with the next start of the agent, at which there may be no server to say so.
+        if !self.failover.link.is_stopping() {
             self.saver.save(&self.cluster, parts).await;
         }
         let version = self.shared.publish();

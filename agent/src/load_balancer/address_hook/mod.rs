@@ -5,7 +5,8 @@
 //!
 //! Invariants:
 //! - An owner's run starts only after a quorum has confirmed it. A node that is cut off never takes an address back.
-//! - Without servers, the successor of a dead owner attaches the address once, and reports that when they return.
+//! - Without servers, the successor of a dead owner attaches the address once, and reports that when they return. So
+//!   does an agent that starts as the owner and finds all successors dead, because one may have got the address meanwhile.
 //! - Closing the connection kills the program.
 
 mod runner;

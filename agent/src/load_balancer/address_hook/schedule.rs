@@ -1,6 +1,7 @@
 //! The agent's part: decides when the hook runs for which address, and reports its failures.
 
 use super::{AddressHook, CONNECTIONS, PROGRAM_TIMEOUT, Reply, Request, SOCKET, receive, send};
+use crate::cluster::host_table::Verdicts;
 use crate::cluster::server_link::ServerLink;
 use crate::cluster::view::shared::SharedView;
 use crate::cluster::view::subscription::Interest;
@@ -8,7 +9,7 @@ use crate::failover_timers::ownership::REPEAT_REPORT_INTERVAL;
 use crate::host::conditions::{ADDRESSES_ATTACHED, Reporter, affecting, failing};
 use crate::load_balancer::announce::HookStatus;
 use crate::load_balancer::announce::assignments::Assignments;
-use crate::load_balancer::announce::role::replaces_dead_nodes;
+use crate::load_balancer::announce::last_resort::{UnreadyNodes, has_outlived_successors, replaces_dead_nodes};
 use crate::runtime::local_socket;
 use fairlead_proto::v1::agent_message::Kind;
 use fairlead_proto::v1::cluster_client::ClusterClient;
@@ -19,6 +20,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use tokio::net::UnixStream;
 use tokio::sync::{Mutex, Notify, Semaphore, mpsc, watch};
@@ -62,6 +64,8 @@ struct Schedule {
     /// The revision of the view, and the addresses that this node owns in it.
     owned: watch::Sender<(u64, BTreeSet<IpAddr>)>,
     errors: watch::Sender<BTreeMap<IpAddr, String>>,
+    /// Whether a quorum has answered since the agent started. Until then, its view may be from before a handover.
+    has_reached_quorum: AtomicBool,
 }
 
 /// Runs until cancelled.
@@ -86,6 +90,7 @@ pub(crate) async fn serve(context: Context, channel: watch::Receiver<Option<Chan
         runs: Semaphore::new(CONNECTIONS),
         owned: watch::Sender::default(),
         errors: watch::Sender::default(),
+        has_reached_quorum: AtomicBool::new(false),
     });
     let follow = async {
         // Most hosts have no hook, and need not follow the view for it.
@@ -110,9 +115,16 @@ enum Permission {
     OwnerIsDead,
 }
 
+/// What the view says about one address.
+#[derive(Clone)]
+struct AddressView {
+    assignment: AddressAssignment,
+    unready: UnreadyNodes,
+}
+
 /// The task of one address.
 struct AddressTask {
-    assignment: watch::Sender<AddressAssignment>,
+    view: watch::Sender<AddressView>,
     _abort_on_drop: AbortOnDropHandle<()>,
 }
 
@@ -132,14 +144,16 @@ impl Schedule {
                     self.forget_failure(address);
                     continue;
                 };
+                let current =
+                    AddressView { assignment: assignment.clone(), unready: assignments.unready_nodes(address) };
                 let task = tasks.entry(address).or_insert_with(|| {
-                    let (assignment, receiver) = watch::channel(assignment.clone());
+                    let (view, receiver) = watch::channel(current.clone());
                     let task = tokio::spawn(self.clone().follow_address(address, receiver));
-                    AddressTask { assignment, _abort_on_drop: AbortOnDropHandle::new(task) }
+                    AddressTask { view, _abort_on_drop: AbortOnDropHandle::new(task) }
                 });
-                task.assignment.send_replace(assignment.clone());
+                task.view.send_replace(current);
             }
-            let owned = tasks.iter().filter(|(_, task)| self.owns(&task.assignment.borrow()));
+            let owned = tasks.iter().filter(|(_, task)| self.owns(&task.view.borrow().assignment));
             let owned: BTreeSet<IpAddr> = owned.map(|(address, _)| *address).collect();
             let condition = condition(&errors.borrow_and_update(), &owned, &assignments);
             self.owned.send_replace((revision, owned));
@@ -161,23 +175,27 @@ impl Schedule {
     }
 
     /// Plays this node's role in one address, and starts anew whenever that role or the generation changes.
-    async fn follow_address(self: Arc<Self>, address: IpAddr, assignment: watch::Receiver<AddressAssignment>) {
-        let mut changes = assignment.clone();
+    async fn follow_address(self: Arc<Self>, address: IpAddr, view: watch::Receiver<AddressView>) {
+        let mut changes = view.clone();
         loop {
-            let current = assignment.borrow().clone();
+            let current = view.borrow().assignment.clone();
             let request = Request { address, pool: current.pool.clone() };
             let is_owner = self.owns(&current);
-            let has_changed =
-                |new: &AddressAssignment| self.owns(new) != is_owner || new.generation != current.generation;
+            let has_changed = |new: &AddressView| {
+                self.owns(&new.assignment) != is_owner || new.assignment.generation != current.generation
+            };
+            let own = async {
+                tokio::join!(self.keep_attached(&request), self.replace_dead_owner(&request, &view));
+            };
             let stand_by = async {
                 let forgive = async {
                     sleep(FAILURE_MEMORY).await;
                     self.forget_failure(address);
                 };
-                tokio::join!(forgive, self.replace_dead_owner(&request, &assignment));
+                tokio::join!(forgive, self.replace_dead_owner(&request, &view));
             };
             tokio::select! {
-                () = self.keep_attached(&request), if is_owner => {}
+                () = own, if is_owner => {}
                 () = stand_by, if !is_owner => {}
                 changed = changes.wait_for(has_changed) => if changed.is_err() {
                     return;
@@ -186,13 +204,21 @@ impl Schedule {
         }
     }
 
+    /// Returns whether the node that has the address attached is probably dead, and this one is next.
+    fn is_next_owner(&self, view: &AddressView, verdicts: &Verdicts) -> bool {
+        if self.owns(&view.assignment) {
+            let may_have_handed_over = !self.has_reached_quorum.load(Ordering::Relaxed);
+            return may_have_handed_over && has_outlived_successors(&view.assignment, verdicts);
+        }
+        replaces_dead_nodes(&self.context.node, &view.assignment, &view.unready, verdicts)
+    }
+
     /// Attaches the address if its owner dies and no server can replace it, and then keeps reporting that.
-    async fn replace_dead_owner(&self, request: &Request, assignment: &watch::Receiver<AddressAssignment>) {
+    async fn replace_dead_owner(&self, request: &Request, view: &watch::Receiver<AddressView>) {
         let mut retry_delay = FIRST_RETRY_DELAY;
         let is_needed = async || {
             let mut verdicts = self.context.shared.hosts().verdicts();
-            let node = &self.context.node;
-            verdicts.wait_for(|verdicts| replaces_dead_nodes(node, &assignment.borrow(), verdicts)).await.is_ok()
+            verdicts.wait_for(|verdicts| self.is_next_owner(&view.borrow(), verdicts)).await.is_ok()
         };
         while is_needed().await {
             let Reply::Failed(error) = self.run_once(request, Permission::OwnerIsDead).await else { break };
@@ -203,7 +229,7 @@ impl Schedule {
         tracing::warn!(address = %request.address, "the address hook has attached the address of a dead owner");
         let report = AddressReport {
             ip: request.address.to_string(),
-            generation: assignment.borrow().generation,
+            generation: view.borrow().assignment.generation,
             observation: AddressObservation::TakenOver.into(),
             ..AddressReport::default()
         };
@@ -283,6 +309,7 @@ impl Schedule {
         // Without a revision and a timeout, this is a linearizable read of the current revision.
         let response = ClusterClient::new(channel).wait_programmed(WaitProgrammedRequest::default()).await;
         let Ok(current) = response.map(|response| response.get_ref().revision) else { return false };
+        self.has_reached_quorum.store(true, Ordering::Relaxed);
         let mut owned = self.owned.subscribe();
         owned.wait_for(|(revision, _)| *revision >= current).await.is_ok_and(|owned| owned.1.contains(&address))
     }

@@ -1,5 +1,6 @@
 //! Indexes the view's address assignments by address, one Service at a time. Pure.
 
+use crate::load_balancer::announce::last_resort::UnreadyNodes;
 use crate::plan::service::Protocol;
 use fairlead_proto::model::assignment;
 use fairlead_proto::v1::{AddressAssignment, ServiceItem};
@@ -26,6 +27,9 @@ pub struct Assignments {
 struct Usage {
     assignment: AddressAssignment,
     ports: Ports,
+    unready: UnreadyNodes,
+    /// Whether it has session affinity and the `Local` policy.
+    has_local_sessions: bool,
 }
 
 /// An address with one of its Services.
@@ -50,6 +54,21 @@ impl Assignments {
     pub fn get(&self, ip: IpAddr) -> Option<&AddressAssignment> {
         let first = self.by_address.get(&ip)?.values().next()?;
         Some(&first.assignment)
+    }
+
+    /// Returns the successors of `ip` that can serve none of its Services, for lack of an endpoint.
+    pub fn unready_nodes(&self, ip: IpAddr) -> UnreadyNodes {
+        let mut usages = self.by_address.get(&ip).into_iter().flat_map(BTreeMap::values);
+        let mut unready = usages.next().map(|first| first.unready.clone()).unwrap_or_default();
+        for usage in usages {
+            unready.intersect(&usage.unready);
+        }
+        unready
+    }
+
+    /// Returns whether all Services of `ip` have session affinity and the `Local` policy.
+    pub fn has_local_sessions(&self, ip: IpAddr) -> bool {
+        self.by_address.get(&ip).is_some_and(|services| services.values().all(|usage| usage.has_local_sessions))
     }
 
     /// Returns whether the cluster has no pool address.
@@ -118,7 +137,14 @@ impl Assignments {
         for assignment in assignment::from_item(&item) {
             let Some(ip) = parse_unicast(&assignment.ip) else { continue };
             assigned.push(ip);
-            self.set_usage(ip, name, Usage { assignment, ports: ports_of(&item) }, changes);
+            let unready = service.map(|service| UnreadyNodes::new(name, service, ip, &assignment.backups));
+            let usage = Usage {
+                assignment,
+                ports: ports_of(&item),
+                unready: unready.unwrap_or_default(),
+                has_local_sessions: item.external_local && item.affinity_seconds > 0,
+            };
+            self.set_usage(ip, name, usage, changes);
         }
         let assigned_before = self.by_service.remove(name).unwrap_or_default();
         for ip in assigned_before {

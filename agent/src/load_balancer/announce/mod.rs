@@ -22,6 +22,7 @@ mod filter_rules;
 mod handoff_rules;
 mod history;
 pub(crate) mod interfaces;
+pub(crate) mod last_resort;
 mod links;
 mod ownership;
 mod pacer;

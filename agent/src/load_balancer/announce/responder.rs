@@ -8,6 +8,7 @@ mod handoff;
 mod poll;
 mod queries;
 mod receive;
+mod sessions;
 
 use crate::cluster::host_table::HostTable;
 use crate::load_balancer::announce::addresses::{Address, Addresses, ReplyLimit};
@@ -23,6 +24,7 @@ use crate::plan::Family;
 use fairlead_proto::mutant::{FailoverMutant, is_failover_on};
 use fairlead_proto::v1::AddressAssignment;
 use handoff::Handoffs;
+use sessions::LocalSessions;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
@@ -57,6 +59,7 @@ pub struct Responder {
     standby: Standby,
     pacers: Pacers,
     handoffs: Handoffs,
+    sessions: LocalSessions,
     /// What the probes in the background had found at the last poll.
     silent: Silent,
     unstable: Unstable,
@@ -87,6 +90,7 @@ impl Responder {
             standby: Standby::new(table),
             pacers: Pacers::new(packets_per_second),
             handoffs: Handoffs::default(),
+            sessions: LocalSessions::default(),
             silent: Silent::default(),
             unstable: Unstable::default(),
             failing_clients: BTreeSet::new(),
@@ -161,6 +165,11 @@ impl Responder {
         self.unserved = addresses;
     }
 
+    /// Sets whether a move of `ip` would end its clients' sessions.
+    pub fn set_local_sessions(&mut self, ip: IpAddr, has_sessions: bool) {
+        self.sessions.set(ip, has_sessions);
+    }
+
     /// Sets the addresses at which clients keep getting no answer through this node.
     pub fn set_failing_clients(&mut self, now: Duration, addresses: BTreeSet<IpAddr>) {
         for ip in addresses.difference(&self.failing_clients) {
@@ -199,6 +208,9 @@ impl Responder {
     pub fn path_failed(&mut self, now: Duration, ip: IpAddr, holder: &str, tested_at: Duration) {
         // A test that this node made while it was cut off says nothing about the holder.
         if self.segments_of(ip).any(|segment| segment.was_cut_off_since(tested_at)) {
+            return;
+        }
+        if self.sessions.excuses_holder(ip, now) {
             return;
         }
         let fitness = self.fitness(ip, now);

@@ -1,6 +1,5 @@
 //! What an assignment means for this node. Pure.
 
-use crate::cluster::host_table::Verdicts;
 use crate::load_balancer::announce::signature::{NodeId, Term};
 use fairlead_proto::v1::AddressAssignment;
 
@@ -22,7 +21,7 @@ pub struct Role {
     pub owner: NodeId,
     /// The nodes that take over without the servers, in that order.
     pub successors: Vec<NodeId>,
-    /// Those of them whose endpoints have a lower priority than the owner's.
+    /// Those of them that only stand in for the owner, because they are drained or have worse endpoints.
     pub backups: Vec<NodeId>,
     /// Rises whenever the owner changes.
     pub generation: u64,
@@ -83,12 +82,4 @@ impl Role {
         let before = candidates.take_while(|node| **node != self.own);
         u32::try_from(before.count()).unwrap_or(u32::MAX)
     }
-}
-
-/// Returns whether the node `own` has to serve a Routed address, because all nodes before it are dead and no server is
-/// there to choose others.
-pub fn replaces_dead_nodes(own: &str, assignment: &AddressAssignment, verdicts: &Verdicts) -> bool {
-    let is_dead = |node: &String| verdicts.dead.contains(node);
-    let is_next = assignment.successors.iter().find(|node| !is_dead(node)).is_some_and(|node| node == own);
-    assignment.routed && verdicts.is_without_servers && assignment.nodes.iter().all(is_dead) && is_next
 }

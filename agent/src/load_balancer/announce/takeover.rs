@@ -149,6 +149,8 @@ impl Holder {
     pub fn hear(&mut self, claim: Claim, now: Duration) {
         if self.claim.is_none() || !claim.is_announcement {
             self.answered_at = now;
+            // Its next silence may be one that the servers do not outlive.
+            self.servers = Servers::NotAsked;
         }
         self.claim = Some(claim);
         self.claimed_at = now;
@@ -163,6 +165,13 @@ impl Holder {
     /// Records that a server has confirmed the view, so the servers can replace the holder if it is dead.
     pub fn confirm(&mut self) {
         self.servers = Servers::Confirmed;
+    }
+
+    /// Records that the stream to the server has ended, so the servers have to be asked again.
+    pub fn doubt_servers(&mut self) {
+        if let Servers::Confirmed = self.servers {
+            self.servers = Servers::NotAsked;
+        }
     }
 
     /// Decides whether `candidate` should take over from the holder.

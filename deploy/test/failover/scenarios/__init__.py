@@ -9,6 +9,7 @@ from deploy.test.failover.scenarios import (  # noqa: F401
     handoff,
     harmless_probes,
     health,
+    last_resorts,
     pairs,
     priorities,
     random_faults,

@@ -20,7 +20,12 @@ impl Announcer {
 
     /// Tells the servers, and through the responder the successors, what this node cannot serve.
     pub(super) fn publish_unserved(&mut self) {
-        let unserved = self.faults.unserved(&self.assignments, self.responder.interfaces());
+        let mut unserved = self.faults.unserved(&self.assignments, self.responder.interfaces());
+        // The servers know which nodes lack an endpoint, so that is news only to the other nodes.
+        let own = &self.context.node_name;
+        let as_backup = self.assignments.iter().filter(|it| it.assignment.backups.contains(own)).map(|it| it.ip);
+        let is_unready = |ip: &IpAddr| self.assignments.unready_nodes(*ip).contains(own, &self.verdicts);
+        unserved.addresses.extend(as_backup.filter(is_unready));
         self.responder.set_unserved(unserved.addresses);
         let services: Vec<String> = unserved.services.into_iter().take(MAX_SERVICES).collect();
         self.outputs.support.send_if_modified(|support| update(&mut support.unserved_services, services));

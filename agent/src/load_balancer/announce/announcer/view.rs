@@ -4,9 +4,11 @@
 
 use super::{Announcer, now};
 use crate::load_balancer::announce::assignments::Changes;
-use crate::load_balancer::announce::role::{Freshness, replaces_dead_nodes};
+use crate::load_balancer::announce::last_resort::{follows_verdicts, replaces_dead_nodes};
+use crate::load_balancer::announce::role::Freshness;
 use crate::load_balancer::announce::signature::NodeId;
 use crate::load_balancer::announce::standby::{Hosts, Node};
+use fairlead_proto::v1::AddressAssignment;
 use fairlead_proto::view::NodeView;
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
@@ -102,24 +104,38 @@ impl Announcer {
         })
     }
 
-    /// Exports or withdraws the Routed addresses for which this node is a successor, after a change of the verdicts.
+    /// Takes or gives up the addresses for which this node stands in without servers, after a change of the verdicts.
     pub(super) fn follow_verdicts(&mut self) {
         let own = &self.context.node_name;
-        let routed =
-            self.assignments.iter().filter(|it| it.assignment.routed && it.assignment.successors.contains(own));
-        let addresses: Vec<IpAddr> = routed.map(|assigned| assigned.ip).collect();
+        let succeeded = self.assignments.iter().filter(|it| it.assignment.successors.contains(own));
+        let affected = succeeded.filter(|it| follows_verdicts(it.assignment));
+        let addresses: Vec<IpAddr> = affected.map(|assigned| assigned.ip).collect();
         for ip in addresses {
             // No server is sending changes, so the rules of any revision are the current ones.
             self.follow_assignment(ip, Pending { revision: 1, freshness: Freshness::MayBeStale });
         }
+        // One of this node's pods may have recovered.
+        self.publish_unserved();
+    }
+
+    /// Returns the assignment of `ip` that this node acts on. That names it as the owner while it replaces dead nodes.
+    fn acting_assignment(&self, ip: IpAddr) -> Option<AddressAssignment> {
+        let own = &self.context.node_name;
+        let mut assignment = self.assignments.get(ip)?.clone();
+        if replaces_dead_nodes(own, &assignment, &self.assignments.unready_nodes(ip), &self.verdicts) {
+            assignment.nodes = vec![own.clone()];
+            assignment.successors.retain(|successor| successor != own);
+        }
+        Some(assignment)
     }
 
     /// Follows a change of the assignment of `ip`. What has to wait for its rules is recorded as `pending`.
     fn follow_assignment(&mut self, ip: IpAddr, pending: Pending) {
         let own = &self.context.node_name;
-        let assignment = self.assignments.get(ip);
-        let is_replacement = assignment.is_some_and(|assignment| replaces_dead_nodes(own, assignment, &self.verdicts));
-        let is_assigned = is_replacement || assignment.is_some_and(|assignment| assignment.nodes.contains(own));
+        let acting = self.acting_assignment(ip);
+        let assignment = acting.as_ref();
+        self.responder.set_local_sessions(ip, self.assignments.has_local_sessions(ip));
+        let is_assigned = assignment.is_some_and(|assignment| assignment.nodes.contains(own));
         let is_successor = assignment.is_some_and(|assignment| assignment.successors.contains(own));
         let is_routed = assignment.is_some_and(|assignment| assignment.routed);
         // A successor may take over at any time, so it needs the rules too. One that had a role has them already.
@@ -161,7 +177,7 @@ impl Announcer {
                 self.pending.insert(ip, pending);
                 continue;
             }
-            match self.assignments.get(ip) {
+            match self.acting_assignment(ip).as_ref() {
                 Some(assignment) if assignment.routed => self.export.set(ip, true),
                 assignment => self.responder.assign(now, ip, assignment, pending.freshness),
             }

@@ -98,6 +98,9 @@ impl Ownership {
 
     /// The stream to the server has ended, so the address may move without this node being told.
     pub fn disconnected(&mut self, now: Duration) {
+        if let Phase::Standby(standby) = &mut self.phase {
+            standby.holder.doubt_servers();
+        }
         if self.is_settled() {
             self.doubted_at = Some(now);
             self.reschedule_holder(now);

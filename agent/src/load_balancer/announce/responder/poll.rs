@@ -74,10 +74,14 @@ impl Responder {
             output.frames.extend(self.check_holder(now, check));
         }
         for Suspect { address: ip, evidence } in tick.suspects {
+            let evidence = self.sessions.weigh(ip, evidence, now);
             let fitness = self.fitness(ip, now);
             self.addresses.modify(ip, |address| address.ownership.observe(now, &evidence, fitness));
         }
         for ip in self.held_by_lost_hosts() {
+            if self.sessions.excuses_holder(ip, now) {
+                continue;
+            }
             let fitness = self.fitness(ip, now);
             self.addresses.modify(ip, |address| address.ownership.link_silent(now, fitness));
         }

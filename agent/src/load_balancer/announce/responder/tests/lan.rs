@@ -103,6 +103,8 @@ pub struct Lan {
     /// Whether the switch answers broadcast queries from its own table, and does not pass them on.
     pub suppresses_arp: bool,
     pub patience: Duration,
+    /// Whether all Services have session affinity and the `Local` policy.
+    pub has_local_sessions: bool,
     /// The share of frames that each link loses.
     pub loss: f64,
     /// The replicated state.
@@ -134,6 +136,7 @@ impl Lan {
             has_quorum: true,
             suppresses_arp: false,
             patience: Duration::ZERO,
+            has_local_sessions: false,
             loss: 0.0,
             assignments: BTreeMap::new(),
             cache: BTreeMap::new(),
@@ -330,6 +333,9 @@ impl Lan {
         let Some(responder) = node.responder.as_mut().filter(|_| !self.faults[number].is_stalled) else { return };
         responder.wake(now, false);
         responder.set_patience(self.patience);
+        for ip in self.assignments.keys() {
+            responder.set_local_sessions(*ip, self.has_local_sessions);
+        }
         responder.set_installed_handoffs(responder.handoffs().clone());
         let replies = responder.receive(now, &std::mem::take(&mut node.frames));
         node.echoes.drain(..).for_each(|address| node.table.receive(Echo { address, sequence: 0 }, now));

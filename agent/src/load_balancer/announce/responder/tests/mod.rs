@@ -302,3 +302,35 @@ fn switch_that_answers_for_the_holder_neither_causes_nor_delays_a_move() {
         assert_eq!((lan.holders(ip), lan.moves), (vec![3], 2));
     }
 }
+
+#[test]
+fn address_with_local_sessions_outlasts_a_pause_but_not_a_death() {
+    let (mut lan, ip) = three_nodes(false);
+    lan.has_local_sessions = true;
+    lan.has_quorum = false;
+    lan.faults[1] = Faults::paused();
+    lan.run_for(ms(4_000));
+    lan.faults[1] = Faults::default();
+    lan.run_for(ms(10_000));
+    assert_eq!((lan.holders(ip), lan.moves), (vec![1], 0));
+    lan.faults[1] = Faults::paused();
+    lan.run_for(ms(6_500));
+    assert_eq!(lan.cache[&ip], 2);
+}
+
+#[test]
+fn unfit_successor_takes_over_although_servers_handled_an_earlier_silence() {
+    let mut lan = Lan::new(2, false, 1);
+    let ip = lan.add_address(&[1, 2]);
+    lan.faults[2].is_unfit = true;
+    lan.run_for(ms(5_000));
+    lan.faults[1] = Faults::paused();
+    lan.run_for(ms(3_000));
+    lan.faults[1] = Faults::default();
+    lan.run_for(ms(5_000));
+    assert_eq!(lan.holders(ip), [1]);
+    lan.has_quorum = false;
+    lan.faults[1] = Faults::paused();
+    lan.run_for(ms(10_000));
+    assert_eq!(lan.cache[&ip], 2);
+}
