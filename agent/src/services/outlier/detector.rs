@@ -4,6 +4,7 @@
 //! [`Failure`]. A failing endpoint gets *readmission probes* after a *hold time*, until it accepts one.
 
 use crate::failover_timers::ejection::{MAX_SUSPICION_DELAY, MIN_SUSPICION_DELAY};
+use crate::failover_timers::hosts::DEAD_AFTER;
 use crate::services::outlier::traffic::Silences;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
@@ -97,6 +98,8 @@ pub(super) struct Failure {
     pub(super) since: Instant,
     /// Whether the endpoint may still turn out to be overloaded, and not dead.
     pub(super) may_be_overload: bool,
+    /// Whether its host may only have paused: it has not refused, and has not been silent for long enough to be dead.
+    pub(super) may_be_pause: bool,
     /// Whether the endpoint fell silent shortly after an earlier suspicion, as an overloaded one does.
     pub(super) is_relapse: bool,
     /// When the last attempt to the endpoint started.
@@ -243,6 +246,8 @@ impl Detector {
             reason,
             since: now,
             may_be_overload,
+            // A pause of a few seconds makes the host's neighbor entry fail, and so the endpoint unreachable.
+            may_be_pause: reason != Reason::Refused,
             is_relapse,
             probed_at: now,
             next_probe_at: now + hold_time,
@@ -267,6 +272,9 @@ impl Detector {
     /// Records that a probe has failed, if the endpoint is failing.
     pub(super) fn record_failed_probe(&mut self, endpoint: SocketAddr, reason: Reason, now: Instant) {
         let Some(failure) = self.failing.get_mut(&endpoint) else { return };
+        if reason == Reason::Refused {
+            failure.may_be_pause = false;
+        }
         // A refusal shows that the probes are not dropped, so the release can wait.
         if reason == Reason::Refused && failure.release_at.is_some() {
             failure.release_at = Some(now + MAX_TIMEOUT_EJECTION);
@@ -284,6 +292,18 @@ impl Detector {
             }
         }
         dead
+    }
+
+    /// Stops taking a failure for a pause once it has lasted for [`DEAD_AFTER`].
+    pub(super) fn rule_out_pauses(&mut self, now: Instant) {
+        for failure in self.failing.values_mut().filter(|failure| now >= failure.since + DEAD_AFTER) {
+            failure.may_be_pause = false;
+        }
+    }
+
+    /// Returns whether the endpoint is failing, and its host may only have paused.
+    pub(super) fn may_have_paused(&self, endpoint: SocketAddr) -> bool {
+        self.failing.get(&endpoint).is_some_and(|failure| failure.may_be_pause)
     }
 
     /// Ends the failures of the endpoints that have been silent for [`MAX_TIMEOUT_EJECTION`], and returns them.

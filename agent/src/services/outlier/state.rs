@@ -3,6 +3,9 @@
 //!
 //! An ejection is *planned* when it is part of the desired rules, and *programmed* when the kernel has those.
 //!
+//! A Service with session affinity *awaits* an endpoint that may only have paused, because an ejection would move its
+//! sessions for good.
+//!
 //! Invariant: an ejection is listed, reported and rescued only after the kernel has accepted it.
 
 use crate::plan::ejection::{Candidates, EjectedEndpoint};
@@ -71,6 +74,8 @@ pub(super) struct State {
     pub(super) failing_locally: BTreeSet<NamespacedName>,
     /// The failing endpoints for which a traffic policy has no ready replacement.
     missed: BTreeMap<NamespacedName, Vec<SocketAddr>>,
+    /// The failing endpoints that Services with session affinity do not eject yet.
+    awaited: BTreeMap<NamespacedName, BTreeSet<SocketAddr>>,
     /// The candidates of the larger Services, kept so that a change visits only the endpoints that changed.
     kept: BTreeMap<NamespacedName, Candidates>,
     /// The ejections in the desired rules.
@@ -81,6 +86,8 @@ pub(super) struct State {
     unprogrammed: BTreeSet<NamespacedName>,
     /// Endpoints that have left a Service in the desired rules, but maybe not in the kernel.
     departed: BTreeSet<SocketAddr>,
+    /// Those of them that were awaited, and therefore have clients that wait.
+    given_up: BTreeSet<SocketAddr>,
 }
 
 impl State {
@@ -97,7 +104,7 @@ impl State {
         // Both branches find the same endpoints. The first avoids a visit to each endpoint of a large Service.
         let detector = &self.prober.detector;
         let all = candidates.with_terminating();
-        let failing: BTreeSet<SocketAddr> = if is_large {
+        let mut failing: BTreeSet<SocketAddr> = if is_large {
             detector.failing().filter(|endpoint| all.contains_key(endpoint)).collect()
         } else {
             all.keys().copied().filter(|endpoint| detector.failure(*endpoint).is_some()).collect()
@@ -118,12 +125,18 @@ impl State {
             entry.external_local = candidates.external_local();
         }
         let departed = self.update_index(name, entry);
+        if let Some(awaited) = self.awaited.remove(name) {
+            self.given_up.extend(departed.iter().filter(|endpoint| awaited.contains(endpoint)));
+        }
         // A deleted Service has no other endpoint that a rescued connection could reach.
         if service.is_some() {
             let room = MAX_DEPARTED.saturating_sub(self.departed.len());
             self.departed.extend(departed.into_iter().take(room));
         }
 
+        if !failing.is_empty() && service.is_some_and(|service| service.item().affinity_seconds > 0) {
+            self.await_paused(name, &mut failing);
+        }
         self.select(name, &candidates, &failing);
         let is_worth_keeping = service.is_some_and(|service| service.endpoints.len() >= MIN_KEPT_ENDPOINTS);
         if is_large || (is_worth_keeping && self.kept.len() < MAX_KEPT_SERVICES) {
@@ -147,6 +160,15 @@ impl State {
             departed.extend(changes.unwatched);
         }
         departed
+    }
+
+    /// Moves the endpoints that may only have paused from `failing` to those that the Service awaits.
+    fn await_paused(&mut self, name: &NamespacedName, failing: &mut BTreeSet<SocketAddr>) {
+        let detector = &self.prober.detector;
+        let awaited: BTreeSet<SocketAddr> = failing.extract_if(.., |it| detector.may_have_paused(*it)).collect();
+        if !awaited.is_empty() {
+            self.awaited.insert(name.clone(), awaited);
+        }
     }
 
     /// Decides which of a Service's `failing` endpoints to eject, and replaces what was planned for it.
@@ -206,6 +228,9 @@ impl State {
         // An earlier rescue would be useless: the old rules could choose the same endpoint again.
         for endpoint in std::mem::take(&mut self.departed) {
             self.rescues.add_departed(endpoint, now);
+        }
+        for endpoint in std::mem::take(&mut self.given_up) {
+            self.rescues.add_ejected(endpoint);
         }
         let mut changes = Vec::new();
         for name in std::mem::take(&mut self.unprogrammed) {
@@ -272,8 +297,10 @@ impl State {
     pub(super) fn step(&mut self, mut observed: Observations, now: Instant) -> Step {
         // The kernel also reports endpoints that have left, and connections that are not for a Service's endpoint.
         observed.traffic.unanswered.retain(|clients| self.index.users_of(clients.endpoint).next().is_some());
-        let missed: BTreeSet<SocketAddr> = self.missed.values().flatten().copied().collect();
-        let step = self.prober.step(&self.index, &missed, observed, now);
+        // Clients still use an awaited endpoint, so its recovery is as urgent as that of a missed one.
+        let missed = self.missed.values().flatten().chain(self.awaited.values().flatten());
+        let step = self.prober.step(&self.index, &missed.copied().collect(), observed, now);
+        self.end_waits(now);
         for failed in &step.failed {
             self.mark_outdated(failed.endpoint);
             self.checks.end_streak(failed.endpoint);
@@ -297,6 +324,17 @@ impl State {
             }
         }
         step
+    }
+
+    /// Marks the Services as outdated that await an endpoint which is no longer taken for paused.
+    fn end_waits(&mut self, now: Instant) {
+        let detector = &mut self.prober.detector;
+        detector.rule_out_pauses(now);
+        for (name, awaited) in &self.awaited {
+            if !awaited.iter().all(|endpoint| detector.may_have_paused(*endpoint)) {
+                self.outdated.insert(name.clone());
+            }
+        }
     }
 
     /// Records that this node drops the answers of these endpoints to clients on other hosts.
@@ -361,6 +399,7 @@ mod tests {
     struct Node {
         state: State,
         now: Instant,
+        affinity_seconds: u32,
     }
 
     fn endpoint(host: u8) -> SocketAddr {
@@ -369,12 +408,17 @@ mod tests {
 
     impl Node {
         fn new() -> Self {
-            Self { state: State::default(), now: Instant::now() }
+            Self { state: State::default(), now: Instant::now(), affinity_seconds: 0 }
         }
 
         fn plan(&mut self, hosts: &[u8]) {
             let ports = vec![ServicePort { port: 80, protocol: "TCP".into(), ..ServicePort::default() }];
-            let item = ServiceItem { cluster_ips: vec!["10.96.0.1".into()], ports, ..ServiceItem::default() };
+            let item = ServiceItem {
+                cluster_ips: vec!["10.96.0.1".into()],
+                ports,
+                affinity_seconds: self.affinity_seconds,
+                ..ServiceItem::default()
+            };
             let ready = |host: &u8| Endpoint {
                 address: endpoint(*host).ip().to_string(),
                 ready: true,
@@ -412,6 +456,37 @@ mod tests {
         assert!(node.program(&[1, 2, 3]).is_empty());
         let listed: Vec<_> = node.state.list(node.now + Duration::from_secs(2)).collect();
         assert_eq!((&*listed[0].service, &*listed[0].reason, listed[0].duration_ms), ("default/web", "Refused", 2_000));
+    }
+
+    /// Returns a node whose Service has affinity, and whose endpoint 1 has just fallen silent.
+    fn awaiting() -> Node {
+        let mut node = Node { affinity_seconds: 60, ..Node::new() };
+        node.program(&[1, 2]);
+        node.state.prober.detector.record_failure(endpoint(1), Reason::Timeout, node.now);
+        assert!(node.program(&[1, 2]).is_empty());
+        node
+    }
+
+    #[test]
+    fn silent_endpoint_with_sessions_is_ejected_once_it_is_dead_or_refuses() {
+        for (seconds, reason, is_ejected) in
+            [(4, Reason::Timeout, false), (5, Reason::Timeout, true), (1, Reason::Refused, true)]
+        {
+            let mut node = awaiting();
+            node.now += Duration::from_secs(seconds);
+            node.state.prober.detector.record_failed_probe(endpoint(1), reason, node.now);
+            node.state.end_waits(node.now);
+            assert_eq!(node.state.outdated.len(), usize::from(is_ejected), "{reason:?} after {seconds} s");
+            assert_eq!(node.program(&[1, 2]).len(), usize::from(is_ejected), "{reason:?} after {seconds} s");
+        }
+    }
+
+    #[test]
+    fn clients_of_an_awaited_endpoint_are_rescued_when_it_leaves() {
+        let mut node = awaiting();
+        assert!(node.state.rescues.take_due(node.now, |_, _| true).is_empty());
+        node.program(&[2]);
+        assert_eq!(node.state.rescues.take_due(node.now, |_, _| false), [endpoint(1)].into());
     }
 
     #[test]

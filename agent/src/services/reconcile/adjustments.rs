@@ -6,6 +6,7 @@
 //!   added back for a few seconds as not ready, because resetting its connections needs their conntrack entries.
 //! - *Slow start* raises the weight of a newly ready endpoint in steps.
 //! - An endpoint on a *silent* host is marked as unreachable, as the servers would mark it if they are there.
+//! - An *awaited* endpoint is on a silent host too, but stays in use until that is dead, for the sake of its sessions.
 //! - A *recovered* endpoint is one of this node whose probes pass again, while no server can record that. It ranks like
 //!   a terminating one, and so before those on silent hosts.
 
@@ -14,7 +15,9 @@ use crate::plan::closing::ClosingServices;
 use crate::plan::internal::{Disguise, EndpointState};
 use crate::plan::release::ReleasedEndpoints;
 use crate::plan::slow_start::SlowStartTracker;
+use crate::services::reconcile::pauses::AwaitedEndpoints;
 use fairlead_proto::model::annotations::ACTIVE_ENDPOINTS;
+use fairlead_proto::v1::Endpoint;
 use fairlead_proto::view::{NamespacedName, NodeView, ServiceView, ViewChanges};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -25,6 +28,7 @@ pub(super) struct Adjustments {
     slow_starts: SlowStartTracker,
     releases: ReleasedEndpoints,
     closing: ClosingServices,
+    awaited: AwaitedEndpoints,
     pub verdicts: Verdicts,
     /// The time of the last update.
     now_ms: u64,
@@ -46,10 +50,12 @@ impl Adjustments {
         self.releases.record(&touched.released, now_ms);
         due.append(&mut self.releases.expire(now_ms));
         due.append(&mut self.closing.expire(now_ms));
+        due.append(&mut self.awaited.expire(now_ms));
 
         if visit_all {
             // `touched` may not name the Services that were deleted.
             self.closing.retain(|name| view.services.contains_key(name));
+            self.awaited.retain(|name| view.services.contains_key(name));
             self.slow_starts.retain(|name| view.services.contains_key(name));
             self.releases.retain(|name| view.services.contains_key(name));
         }
@@ -68,6 +74,14 @@ impl Adjustments {
     /// Takes the verdicts on the hosts, and returns the Services that have an endpoint where those have changed.
     pub fn set_verdicts(&mut self, view: &NodeView, verdicts: Verdicts) -> BTreeSet<NamespacedName> {
         let old = std::mem::replace(&mut self.verdicts, verdicts);
+        let affected = self.affected_by_verdicts(view, &old);
+        for name in &affected {
+            self.observe_silence(name, view.services.get(name));
+        }
+        affected
+    }
+
+    fn affected_by_verdicts(&self, view: &NodeView, old: &Verdicts) -> BTreeSet<NamespacedName> {
         if old.ready_pods != self.verdicts.ready_pods {
             return view.services.keys().cloned().collect();
         }
@@ -77,7 +91,8 @@ impl Adjustments {
             return BTreeSet::new();
         }
         let is_affected = |(name, service): &(&NamespacedName, &ServiceView)| {
-            let matters = |node: &str| silent.contains(node) || (dead.contains(node) && self.closing.contains(name));
+            let waits_for_death = self.closing.contains(name) || self.awaited.has_any(name);
+            let matters = |node: &str| silent.contains(node) || (dead.contains(node) && waits_for_death);
             service.endpoints.on_nodes(matters).next().is_some()
         };
         view.services.iter().filter(is_affected).map(|(name, _)| name.clone()).collect()
@@ -88,14 +103,23 @@ impl Adjustments {
         self.closing.unreachable_nodes()
     }
 
-    /// Returns `service` with the endpoints on silent hosts marked as unreachable.
-    pub fn avoid_silent_hosts<'a>(&self, mut service: Cow<'a, ServiceView>) -> Cow<'a, ServiceView> {
+    /// Returns `service` with only the adjustments that follow from the state of the hosts.
+    pub fn follow_hosts<'a>(&self, name: &NamespacedName, service: &'a ServiceView) -> Cow<'a, ServiceView> {
+        self.avoid_silent_hosts(self.awaited.restore(name, service), |endpoint| self.awaited.contains(name, endpoint))
+    }
+
+    /// Returns `service` with the endpoints on silent hosts marked as unreachable, except the awaited ones.
+    fn avoid_silent_hosts<'a>(
+        &self,
+        mut service: Cow<'a, ServiceView>,
+        is_awaited: impl Fn(&Endpoint) -> bool,
+    ) -> Cow<'a, ServiceView> {
         if self.verdicts.silent.is_empty() {
             return service;
         }
         let endpoints = service.endpoints.clone();
         for endpoint in endpoints.on_nodes(|node| self.verdicts.silent.contains(node)) {
-            if EndpointState::of(&endpoint).is_in_service() {
+            if EndpointState::of(&endpoint).is_in_service() && !is_awaited(&endpoint) {
                 service.to_mut().endpoints.insert(&Disguise::SilentHost.apply(endpoint));
             }
         }
@@ -124,6 +148,7 @@ impl Adjustments {
     /// Shows each tracker the current state of a Service, which is `None` if it was deleted.
     fn observe(&mut self, name: &NamespacedName, service: Option<&ServiceView>) {
         self.closing.observe(name, service, self.now_ms);
+        self.observe_silence(name, service);
         let Some(service) = service else {
             self.releases.remove(name);
             self.slow_starts.observe(name, None, self.now_ms);
@@ -131,19 +156,30 @@ impl Adjustments {
         };
         self.releases.observe(name, service);
         // Slow start must see the same endpoints that `apply` asks it to weight.
-        let with_released = self.releases.add_to_service(name, Cow::Borrowed(service));
+        let with_released = self.releases.add_to_service(name, self.awaited.restore(name, service));
         self.slow_starts.observe(name, Some(&*with_released), self.now_ms);
+    }
+
+    /// Finds the endpoints that a Service has to await.
+    fn observe_silence(&mut self, name: &NamespacedName, service: Option<&ServiceView>) {
+        let Some(service) = service.filter(|service| service.item().affinity_seconds > 0) else {
+            self.awaited.remove(name);
+            return;
+        };
+        let endpoints = self.avoid_silent_hosts(Cow::Borrowed(service), |_| false).endpoints.clone();
+        self.awaited.observe(name, endpoints, &self.verdicts.dead, self.now_ms);
     }
 
     /// Returns `service` with all adjustments.
     pub fn apply<'a>(&self, name: &NamespacedName, service: &'a ServiceView) -> Cow<'a, ServiceView> {
-        let with_released = self.releases.add_to_service(name, Cow::Borrowed(service));
+        let with_released = self.releases.add_to_service(name, self.awaited.restore(name, service));
         // The arms differ only in ownership: the result cannot borrow from a local copy.
         let weighted = match with_released {
             Cow::Borrowed(service) => self.slow_starts.apply_weights(name, service, self.now_ms),
             Cow::Owned(service) => Cow::Owned(self.slow_starts.apply_weights(name, &service, self.now_ms).into_owned()),
         };
-        self.closing.add_to_service(name, self.avoid_silent_hosts(weighted))
+        let reachable = self.avoid_silent_hosts(weighted, |endpoint| self.awaited.contains(name, endpoint));
+        self.closing.add_to_service(name, reachable)
     }
 
     /// Returns whether a Service asks for connections to be reset.
@@ -153,8 +189,12 @@ impl Adjustments {
 
     /// Returns when time next changes a Service.
     pub fn next_change_ms(&self) -> Option<u64> {
-        let times =
-            [self.slow_starts.next_step_at(self.now_ms), self.releases.next_expiry(), self.closing.next_expiry()];
+        let times = [
+            self.slow_starts.next_step_at(self.now_ms),
+            self.releases.next_expiry(),
+            self.closing.next_expiry(),
+            self.awaited.next_expiry(),
+        ];
         times.into_iter().flatten().min()
     }
 }
@@ -162,7 +202,78 @@ impl Adjustments {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fairlead_proto::v1::{Endpoint, ServiceItem};
+    use fairlead_proto::v1::ServiceItem;
+
+    /// A node whose view has a Service with one endpoint, which is on n1.
+    struct Node {
+        adjustments: Adjustments,
+        view: NodeView,
+        affinity_seconds: u32,
+    }
+
+    fn ready() -> Endpoint {
+        let address = "10.0.0.1".into();
+        Endpoint { address, node_name: "n1".into(), ready: true, serving: true, ..Endpoint::default() }
+    }
+
+    fn unreachable() -> Endpoint {
+        Disguise::SilentHost.apply(ready())
+    }
+
+    fn n1_is(silent: bool, dead: bool) -> Verdicts {
+        let nodes = |has_n1: bool| has_n1.then(|| "n1".to_owned()).into_iter().collect();
+        Verdicts { silent: nodes(silent), dead: nodes(dead), ..Verdicts::default() }
+    }
+
+    impl Node {
+        fn new(affinity_seconds: u32) -> Self {
+            let mut node = Self { adjustments: Adjustments::default(), view: NodeView::default(), affinity_seconds };
+            assert!(node.uses(0, ready(), Verdicts::default()));
+            node
+        }
+
+        /// Makes a pass of the reconciler, and returns whether the endpoint is ready in the rules.
+        fn uses(&mut self, now_ms: u64, endpoint: Endpoint, verdicts: Verdicts) -> bool {
+            let name = NamespacedName::new("default", "web");
+            let item = ServiceItem { affinity_seconds: self.affinity_seconds, ..ServiceItem::default() };
+            self.view.services.insert(name.clone(), ServiceView::new(&item, [endpoint].into_iter().collect()));
+            let touched = ViewChanges { services: [name.clone()].into(), ..ViewChanges::default() };
+            self.adjustments.update(&self.view, &touched, false, now_ms);
+            self.adjustments.set_verdicts(&self.view, verdicts);
+            let adjusted = self.adjustments.apply(&name, &self.view.services[&name]);
+            adjusted.endpoints.values().any(|endpoint| EndpointState::of(&endpoint).is_ready())
+        }
+    }
+
+    #[test]
+    fn only_a_service_with_affinity_awaits_a_silent_host() {
+        for (affinity_seconds, is_used) in [(0, false), (60, true)] {
+            assert_eq!(Node::new(affinity_seconds).uses(100, ready(), n1_is(true, false)), is_used);
+            assert_eq!(Node::new(affinity_seconds).uses(100, unreachable(), Verdicts::default()), is_used);
+        }
+    }
+
+    #[test]
+    fn wait_starts_with_the_first_sign_of_silence_and_again_after_a_return() {
+        let mut node = Node::new(60);
+        assert!(node.uses(100, ready(), n1_is(true, false)));
+        assert!(node.uses(1_000, unreachable(), n1_is(true, false)));
+        assert_eq!(node.adjustments.next_change_ms(), Some(5_100));
+        assert!(!node.uses(5_100, unreachable(), n1_is(true, false)));
+        assert!(node.uses(9_000, ready(), Verdicts::default()));
+        assert!(node.uses(9_100, unreachable(), Verdicts::default()));
+    }
+
+    #[test]
+    fn wait_ends_with_a_death_a_shutdown_or_a_drain() {
+        let shut_down = Endpoint { ready: false, serving: false, ..ready() };
+        let drained = Endpoint { terminating: true, ..unreachable() };
+        for (endpoint, is_dead) in [(unreachable(), true), (shut_down, false), (drained, false)] {
+            let mut node = Node::new(60);
+            assert!(node.uses(100, unreachable(), n1_is(true, false)));
+            assert!(!node.uses(200, endpoint, n1_is(true, is_dead)));
+        }
+    }
 
     #[test]
     fn recovered_pod_serves_unless_a_quorum_has_to_choose() {
@@ -177,7 +288,7 @@ mod tests {
                 let endpoint = Endpoint { address: "10.0.0.2".into(), pod_name: name.into(), ..Endpoint::default() };
                 service.endpoints.insert(&endpoint);
             }
-            let adjusted = adjustments.avoid_silent_hosts(Cow::Owned(service));
+            let adjusted = adjustments.avoid_silent_hosts(Cow::Owned(service), |_| false);
             let serving: Vec<_> = adjusted.endpoints.values().filter(|it| it.serving).map(|it| it.pod_name).collect();
             assert_eq!(serving, expected);
         }

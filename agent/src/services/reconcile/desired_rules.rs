@@ -12,7 +12,6 @@ use crate::runtime::metrics::now;
 use crate::services::reconcile::Reconciler;
 use crate::services::reconcile::kernel_update::PendingUpdate;
 use fairlead_proto::view::{NamespacedName, NodeView, ViewChanges};
-use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::time::Duration;
 
@@ -114,9 +113,7 @@ impl<P: Plane> Reconciler<P> {
         if let Some(ejections) = self.ejections.as_ref().filter(|_| !is_first) {
             due.append(&mut ejections.take_outdated());
             let changed = if recompile_all { None } else { Some(touched.services.union(&due)) };
-            ejections.plan(view, changed, &self.facts, &|_, service| {
-                self.adjustments.avoid_silent_hosts(Cow::Borrowed(service))
-            });
+            ejections.plan(view, changed, &self.facts, &|name, service| self.adjustments.follow_hosts(name, service));
         }
 
         let adjust_service: ServiceAdjuster<'_> = &|name, service| {

@@ -19,6 +19,7 @@ mod drift_check;
 mod drift_repair;
 pub mod drift_reports;
 mod kernel_update;
+mod pauses;
 pub mod status;
 
 use crate::cluster::host_table::Verdicts;
@@ -37,7 +38,6 @@ use crate::services::reconcile::drift_reports::DriftReports;
 use crate::services::reconcile::kernel_update::Retry;
 use crate::services::reconcile::status::AgentStatus;
 use crate::services::reset::Resets;
-use std::borrow::Cow;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -258,8 +258,7 @@ impl<P: Plane> Reconciler<P> {
             self.apply_update(update);
             // Nothing can be ejected yet, so a node that starts serves before it indexes its endpoints.
             if is_first && let Some(ejections) = &self.ejections {
-                let adjust: ServiceAdjuster<'_> =
-                    &|_, service| self.adjustments.avoid_silent_hosts(Cow::Borrowed(service));
+                let adjust: ServiceAdjuster<'_> = &|name, service| self.adjustments.follow_hosts(name, service);
                 self.shared.with_view(|view| ejections.plan(view, Some(view.services.keys()), &self.facts, adjust));
             }
         } else if self.in_sync {

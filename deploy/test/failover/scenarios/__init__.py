@@ -15,6 +15,7 @@ from deploy.test.failover.scenarios import (  # noqa: F401
     random_faults,
     retries,
     routed,
+    sessions,
     systemd,
     systemd_exec,
     systemd_hook,

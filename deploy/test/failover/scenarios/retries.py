@@ -134,7 +134,9 @@ def retry(lab):
     lab.expect_output("why names the endpoint", ["retried", f"{victim.ip[4]}:{BACKEND_PORT} refused"], "why", "public")
     for metric in ("fairlead_service_connection_retries_total", "fairlead_endpoint_connection_retries_total"):
         lab.expect(f"{metric} counts them", ["it is 0"] * (lab.metric(node, metric) == 0))
-    lab.expect("the metrics count no failure", differs(lab.metric(node, "fairlead_service_connection_failures_total"), 0))
+    lab.expect(
+        "the metrics count no failure", differs(lab.metric(node, "fairlead_service_connection_failures_total"), 0)
+    )
 
     for survivor in lab.others(victim):
         survivor.backend.kill()
