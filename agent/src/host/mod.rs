@@ -18,6 +18,7 @@ mod dns_address;
 pub mod facts;
 pub mod firewall;
 pub mod forwarding;
+mod half_closed;
 pub(crate) mod hangs;
 mod local_networks;
 pub(crate) mod node_address;

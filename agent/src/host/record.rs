@@ -29,6 +29,8 @@ pub struct Record {
     pub forwarding: EnabledForwarding,
     /// Whether the agent set `nf_conntrack_tcp_be_liberal`.
     pub conntrack_liberal: bool,
+    /// The value of `nf_conntrack_tcp_timeout_close_wait` before the agent raised it.
+    pub(crate) close_wait_seconds: Option<i64>,
     /// The IPVS sysctls that the agent changed, by path, with their previous values.
     pub ipvs_sysctls: BTreeMap<String, i64>,
     /// Whether the agent raised the timeout of IPVS for idle TCP connections.

@@ -6,7 +6,7 @@ use crate::host::forwarding::{EnabledForwarding, Forwarding};
 use crate::host::record::Record;
 use crate::host::usage::Usage;
 use crate::host::watch::{BRIDGE_NETFILTER, CONNTRACK_LIBERAL};
-use crate::host::{reverse_path, routes, source_routes};
+use crate::host::{half_closed, reverse_path, routes, source_routes};
 use crate::kernel::linux::{RouteSocket, routing_rules, sysctl};
 use crate::kernel::network::Network;
 use crate::plan::{Family, NodeFacts};
@@ -37,6 +37,7 @@ impl SettingsContext<'_> {
     /// Applies all settings and returns their conditions. `save` is called before a change that must be persisted
     /// first.
     pub fn apply(&self, record: &mut Record, save: impl FnOnce(&Record)) -> Vec<HostCondition> {
+        self.apply_close_wait(record);
         vec![
             self.apply_forwarding(record, save),
             self.apply_routes(),
@@ -160,6 +161,16 @@ impl SettingsContext<'_> {
         conditions::conntrack(is_strict(), written.err().as_ref())
     }
 
+    /// Lets half-closed connections wait for a slow answer. An agent that may not change the host undoes an earlier run's
+    /// change.
+    fn apply_close_wait(&self, record: &mut Record) {
+        let change = if self.may_change { half_closed::raise } else { half_closed::restore };
+        // Where this fails, so does `apply_conntrack`, whose condition reports it.
+        if let Err(error) = change(&mut record.close_wait_seconds) {
+            tracing::debug!(%error, "cannot change conntrack's timeout for half-closed connections");
+        }
+    }
+
     /// Enables hairpin mode on the bridge ports of endpoints.
     ///
     /// With `br_netfilter`, a container's packet that a Service sends back to it stays on the bridge. The bridge drops it
@@ -281,6 +292,7 @@ pub fn undo(mut record: Record) -> io::Result<()> {
     if record.conntrack_liberal {
         sysctl::write(CONNTRACK_LIBERAL, 0)?;
     }
+    half_closed::restore(&mut record.close_wait_seconds)?;
     for (path, value) in &record.ipvs_sysctls {
         // The paths come from a file, which must not be able to name any other sysctl.
         let is_ipvs_sysctl = path.starts_with("ipv4/vs/") && !path.contains('.');

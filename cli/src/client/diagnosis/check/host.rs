@@ -298,6 +298,7 @@ fn describe_agent_changes(host: &HostFacts) -> Finding {
     let changes = [
         (!is_on("net.ipv4.ip_forward")).then_some(forwarding),
         (!is_on("net.netfilter.nf_conntrack_tcp_be_liberal")).then_some("set nf_conntrack_tcp_be_liberal=1"),
+        Some("raise nf_conntrack_tcp_timeout_close_wait to an hour, if it is lower"),
         Some("add a route for the Service range if there is none"),
         Some("add the DNS address 169.254.74.53 to lo, with NAT rules for its port 53"),
         Some("accept translated flows in iptables' INPUT and FORWARD through the chain FAIRLEAD-ACCEPT"),
