@@ -18,6 +18,7 @@ pub mod nodes;
 pub mod pods;
 mod replicas;
 mod scheduler;
+mod source_ports;
 
 pub use facts::ServiceFacts;
 
@@ -66,6 +67,7 @@ pub fn diagnose_service(facts: &ServiceFacts) -> Diagnosis {
         }
         findings.extend(check_traffic(facts));
         findings.extend(clients::check_clients(facts));
+        findings.extend(source_ports::check_source_ports(facts));
     }
     findings.extend(check_name_resolution(facts));
     let failures = findings.iter().filter(|finding| finding.level == Level::Wrong);
