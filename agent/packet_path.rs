@@ -125,6 +125,10 @@ pub(crate) mod stages {
     pub(crate) const BRIDGE_TRANSLATE: Stage = filter(&["ingress"], i32::MIN);
     pub(crate) const BRIDGE_TRANSIT_GUARD: Stage = filter(FORWARD, 0);
 
+    // `fairlead-closing`.
+    /// After every data plane has selected an endpoint for another host, and before masquerading.
+    pub(crate) const CLOSING: Stage = filter(EXIT, 95);
+
     // `fairlead-uplinks`. The mark is set in the last chain before routing, and cleared in the first one after it.
     pub(crate) const MARK_UPLINK: Stage = filter(PREROUTING, i32::MAX);
     pub(crate) const MARK_OWN_UPLINK: Stage = Stage { kind: "route", hooks: OUTPUT, priority: i32::MAX };

@@ -18,13 +18,24 @@ pub(crate) const UPLINKS_TABLE: &str = "fairlead-uplinks";
 pub(crate) const PODS_TABLE: &str = "fairlead-pods";
 /// Enforces NetworkPolicies.
 pub(crate) const POLICY_TABLE: &str = "fairlead-policy";
+/// Holds back new connections while the open ones are reset.
+pub(crate) const CLOSING_TABLE: &str = "fairlead-closing";
 
 /// The one table that a second process, the DNS standby, writes too.
 pub(crate) const STANDBY_TABLE: &str = DNS_TABLE;
 
 /// The names of the nftables tables. Each may exist in several families.
-pub(crate) const TABLES: [&str; 8] =
-    [DNS_TABLE, OUTLIER_TABLE, POOLS_TABLE, PROBES_TABLE, BRIDGES_TABLE, UPLINKS_TABLE, PODS_TABLE, POLICY_TABLE];
+pub(crate) const TABLES: [&str; 9] = [
+    DNS_TABLE,
+    OUTLIER_TABLE,
+    POOLS_TABLE,
+    PROBES_TABLE,
+    BRIDGES_TABLE,
+    UPLINKS_TABLE,
+    PODS_TABLE,
+    POLICY_TABLE,
+    CLOSING_TABLE,
+];
 
 /// The iptables chains of one feature, which are changed together.
 #[derive(Debug, PartialEq, Eq)]
@@ -91,7 +102,16 @@ pub(crate) const BRIDGE_CHAINS: ChainGroup = ChainGroup {
     families: &Family::ALL,
 };
 
-pub(crate) const CHAIN_GROUPS: [&ChainGroup; 7] = [
+pub(crate) const CLOSING_CHAIN: &str = "FAIRLEAD-CLOSING";
+/// What [`CLOSING_TABLE`] does, on a host without nftables.
+pub(crate) const CLOSING_CHAINS: ChainGroup = ChainGroup {
+    table: "mangle",
+    names: &[CLOSING_CHAIN],
+    built_in: &["INPUT", "POSTROUTING"],
+    families: &Family::ALL,
+};
+
+pub(crate) const CHAIN_GROUPS: [&ChainGroup; 8] = [
     &ACCEPT_CHAINS,
     &CONFINED_CHAINS,
     &DOCKER_RAW_CHAINS,
@@ -99,6 +119,7 @@ pub(crate) const CHAIN_GROUPS: [&ChainGroup; 7] = [
     &HANDOFF_CHAINS,
     &PROBES_CHAINS,
     &BRIDGE_CHAINS,
+    &CLOSING_CHAINS,
 ];
 
 /// Returns whether an iptables chain is listed here, and therefore belongs to no data plane.

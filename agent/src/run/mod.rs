@@ -26,11 +26,12 @@ use crate::error::{AgentError, run_blocking};
 use crate::host;
 use crate::kernel::capabilities;
 use crate::kernel::dry_run::DryRun;
-use crate::kernel::keeper;
+use crate::kernel::keeper::{self, Inventory};
 use crate::kernel::linux::{Iptables, Ipvs, Nftables};
 use crate::kernel::prefix_history::PrefixHistory;
 use crate::load_balancer::announce;
-use crate::plan::{ChainNames, HostFacts, IptablesPlane, IpvsPlane, NftablesPlane, NodeFacts};
+use crate::plan::{ChainNames, Family, HostFacts, IptablesPlane, IpvsPlane, NftablesPlane, NodeFacts};
+use crate::services::reset;
 use crate::sync;
 use crate::sync::certificate::NodeCertificate;
 use fairlead_proto::mutant::{self, Mutant};
@@ -186,7 +187,7 @@ pub async fn run_dns_standby(config: Config, options: RunOptions, cancel: Cancel
 }
 
 /// Removes every rule, chain, table, set, virtual server, address and route that the agent created on this host, and
-/// restores the host settings that it changed.
+/// restores the host settings that it changed. The TCP connections that this ends are reset first.
 ///
 /// # Errors
 /// Returns [`AgentError::Foreign`] if another program owns the chains with that prefix, [`AgentError::Running`] if an
@@ -208,19 +209,34 @@ pub async fn cleanup(chain_prefix: &str, state_dir: &Path) -> Result<(), AgentEr
     let previous_prefixes = PrefixHistory::read(state_dir, &names).previous;
     let state_dir = state_dir.to_owned();
     run_blocking(move || {
-        // The rules go last, because they guard the routes and the forwarding that the agent has set up.
-        announce::remove_routes()?;
-        crate::pods::network::remove_routes()?;
-        host::undo_settings(&state_dir)?;
-        if let Err(error) = crate::pods::policy::HostPolicy::new(&state_dir).forget() {
-            tracing::warn!(%error, "cannot remove the saved policy rules, so they return at the next boot");
-        }
-        // A chain that another program keeps from being removed is no reason to leave the data plane installed.
-        let removed = host::firewall::isolation::sync(false).and(keeper::remove_all());
-        modes::clean_all(None, &names, &previous_prefixes)?;
-        Ok(removed?)
+        // A reset needs the rules and the routes, so it comes first.
+        let remote_pods = crate::pods::network::routed_ranges()?;
+        reset::end_all(&Family::ALL, &remote_pods, &Inventory::default());
+        let removed = remove_installation(&state_dir, &names, &previous_prefixes);
+        let opened = keeper::remove_closing();
+        removed?;
+        Ok(opened?)
     })
     .await
+}
+
+/// Does the work of [`cleanup`] that follows the resets. Blocks.
+fn remove_installation(
+    state_dir: &Path,
+    names: &ChainNames,
+    previous_prefixes: &[ChainNames],
+) -> Result<(), AgentError> {
+    // The rules go last, because they guard the routes and the forwarding that the agent has set up.
+    announce::remove_routes()?;
+    crate::pods::network::remove_routes()?;
+    host::undo_settings(state_dir)?;
+    if let Err(error) = crate::pods::policy::HostPolicy::new(state_dir).forget() {
+        tracing::warn!(%error, "cannot remove the saved policy rules, so they return at the next boot");
+    }
+    // A chain that another program keeps from being removed is no reason to leave the data plane installed.
+    let removed = host::firewall::isolation::sync(false).and(keeper::remove_all());
+    modes::clean_all(None, names, previous_prefixes)?;
+    Ok(removed?)
 }
 
 fn validate_config(config: &Config) -> Result<(), AgentError> {

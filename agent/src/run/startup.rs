@@ -6,6 +6,7 @@
 
 use super::context::Context;
 use super::{failover, modes, node_ips, pod_network, policy, workloads};
+use crate::cluster::server_link::ServerLink;
 use crate::cluster::view::shared::{ClusterFacts, SharedView};
 use crate::cluster::view::store::{SavedState, ViewStore};
 use crate::config::{Config, RunOptions};
@@ -27,12 +28,13 @@ use crate::services::health_check_port::HealthChecks;
 use crate::services::reconcile::Reconciler;
 use crate::services::reconcile::consistent_read::KernelReader;
 use crate::services::reconcile::status::Progress;
-use crate::services::reset;
+use crate::services::reset::{self, Resets};
 use crate::sync::certificate::NodeCertificate;
 use crate::sync::local_diagnosis;
 use crate::sync::{Greeting, SyncClient, new_run_id};
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::v1::Hello;
+use ipnet::IpNet;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -143,18 +145,20 @@ impl Startup {
         let diagnosis = local_diagnosis::serve(config.state_dir.clone(), sync.local_diagnostics(), cancel.clone());
         tasks.spawn_infallible("local diagnosis", diagnosis);
         let bus = config.workloads.as_ref().map_or(Bus::Off, |settings| settings.systemd.clone());
-        tasks.spawn_infallible("shutdown", shutdown::run(options.stop.clone(), bus.clone(), link, cancel.clone()));
+        let hand_over = shutdown::run(options.stop.clone(), bus.clone(), link.clone(), cancel.clone());
+        tasks.spawn_infallible("shutdown", hand_over);
         let probes = ProbeController::from_parts(shared.clone(), sync.pod_reports(), node_ip, discovery.locals, bus)
             .with_node_ip_updates(host.node_ip)
             .with_workloads(discovery.probe_link);
 
+        let resets = reset::start(mode, namespace.clone(), inventory.clone(), &mut tasks, &cancel);
         // The reconciler subscribes to the view when it is created, which must be before the sync task changes the
         // view.
         let reconciler = Reconciler::new(shared.clone(), kernel, facts.clone(), progress_tx)
             .with_optimized_layout()
             .with_diagnostics(read_rx, drift_reports)
             .with_ejections(ejections.clone())
-            .with_resets(reset::start(mode, namespace.clone(), &mut tasks, &cancel))
+            .with_resets(resets.clone())
             .with_status(status)
             .with_host(host.controller);
         // It gets its own thread, because kernel calls block.
@@ -174,7 +178,7 @@ impl Startup {
         let switch = modes::clean_previous_modes(mode, namespace, facts.names, prefix_history, progress, cancel);
         tasks.spawn_infallible("switch", switch);
 
-        run_until_exit(tasks).await
+        run_until_exit(tasks, link, resets, config.pod_cidrs).await
     }
 }
 
@@ -197,9 +201,18 @@ fn dataplane_queries<P: Plane>(context: &Context, reader: KernelReader<P>) -> Da
 }
 
 /// Waits for the cancellation or for the first task to exit, and then gives the others time to finish.
-async fn run_until_exit(mut tasks: Tasks) -> Result<(), AgentError> {
+/// If the host shuts down, ends the connections that it only forwards.
+async fn run_until_exit(
+    mut tasks: Tasks,
+    link: ServerLink,
+    resets: Option<Resets>,
+    pod_ranges: Vec<IpNet>,
+) -> Result<(), AgentError> {
     let result = tasks.wait().await;
     tasks.drain(SHUTDOWN_TIMEOUT).await;
+    if let Some(resets) = resets.filter(|_| link.is_shutting_down()) {
+        resets.end_forwarded(pod_ranges).await;
+    }
     Ok(result?)
 }
 

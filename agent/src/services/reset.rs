@@ -1,4 +1,5 @@
-//! Resets the connections that [`crate::plan::closing`] selects.
+//! Resets the connections that [`crate::plan::closing`] selects, and those that lose their [`addresses`] or their rules
+//! ([`departure`]). The data planes themselves reset the connections to endpoints that are gone.
 //!
 //! The reconciler reports each annotated Service before it changes the rules, and again once the kernel has them. Only
 //! then is the conntrack table scanned, so a client that reconnects at once reaches a current endpoint. The scan
@@ -7,16 +8,29 @@
 //! Invariant: a connection is judged by a state that is newer than the connection. One to an endpoint that became ready
 //! during a scan is therefore kept.
 
-use crate::kernel::linux::{reset_connections, spawn_in_namespace};
+mod addresses;
+mod departure;
+mod gate;
+
+pub(crate) use departure::end_all;
+
+use crate::host;
+use crate::kernel::catalog::CLOSING_TABLE;
+use crate::kernel::keeper::{self, Inventory};
+use crate::kernel::linux::{
+    FollowUps, OpenConnection, in_namespace, list_admitted, reset_and_wait, reset_connections, spawn_in_namespace,
+};
 use crate::plan::closing::{ClosedEndpoints, closed_endpoints_with};
 use crate::plan::flows::{Flow, FlowSelector, Frontend, ReplySource};
 use crate::plan::{Family, NodeFacts};
+use addresses::Addresses;
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::view::{NamespacedName, NodeView, ServiceView};
+use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -32,12 +46,20 @@ const MAX_SCANS: u32 = 5;
 const PAUSE_FACTOR: u32 = 3;
 /// Upper limit of the pause. A scan that resets many connections is slow, but rare.
 const MAX_PAUSE: Duration = Duration::from_secs(1);
+/// Delay before the removal of the [`gate`] is tried again.
+const GATE_RETRY_DELAY: Duration = Duration::from_secs(10);
+/// Time limit for resetting the connections to withdrawn addresses.
+const WITHDRAWAL_RESET_TIME: Duration = Duration::from_secs(30);
 
 /// The reconciler's handle to the task that resets connections. Clones share the state.
 #[derive(Clone, Default)]
 pub(crate) struct Resets {
     state: Arc<Mutex<State>>,
     programmed: Arc<Notify>,
+    follow_ups: FollowUps,
+    /// The network namespace, if it is not this process's.
+    namespace: Option<PathBuf>,
+    inventory: Inventory,
 }
 
 #[derive(Default)]
@@ -47,6 +69,17 @@ struct State {
     planned: BTreeSet<NamespacedName>,
     /// The Services that wait for a scan, each with the number of scans since its last change.
     due: BTreeMap<NamespacedName, u32>,
+    addresses: Addresses,
+    /// The addresses whose rules are gone, and whose connections wait for their reset.
+    withdrawn: BTreeSet<IpAddr>,
+    /// The networks of this host's containers and virtual machines.
+    guests: Vec<IpNet>,
+    /// The families that are known to have no rules.
+    unused_families: Vec<Family>,
+    /// Whether new connections are held back until the kernel has the planned rules.
+    is_gate_closed: bool,
+    /// Whether the task has to let them pass again.
+    is_gate_due: bool,
 }
 
 /// One version of an annotated Service.
@@ -69,14 +102,17 @@ impl Target {
 pub(crate) fn start(
     mode: &str,
     namespace: Option<PathBuf>,
+    inventory: Inventory,
     tasks: &mut Tasks,
     cancel: &CancellationToken,
 ) -> Option<Resets> {
     if mode == "dry-run" {
         return None;
     }
-    let (resets, cancel) = (Resets::default(), cancel.clone());
-    let work = resets.clone().run(namespace);
+    // The last run may have prepared for a shutdown that did not come.
+    let state = State { is_gate_due: true, ..State::default() };
+    let resets = Resets { state: Arc::new(Mutex::new(state)), namespace, inventory, ..Resets::default() };
+    let (work, cancel) = (resets.clone().run(), cancel.clone());
     tasks.spawn_infallible("reset", async move {
         cancel.run_until_cancelled(work).await;
     });
@@ -99,9 +135,12 @@ impl Resets {
         if all.is_some() {
             state.services.clear();
             state.planned.clear();
+            state.addresses.forget_deleted(view);
         }
+        state.guests.clone_from(&facts.host.topology().guests);
         let mut shared_facts = None;
         for name in changed.into_iter().flatten().chain(all.into_iter().flatten()) {
+            state.addresses.follow(view, name);
             if let Some(service) = annotated(name) {
                 let facts = shared_facts.get_or_insert_with(|| Arc::new(facts.clone())).clone();
                 let target = Target { service, facts, dead: dead.clone(), closed: OnceLock::new() };
@@ -114,28 +153,66 @@ impl Resets {
         }
     }
 
+    /// Ends the connections of the families whose rules are about to be removed, because no Service uses them any more.
+    /// Without those rules, the kernel translates and forwards nothing. Blocks.
+    pub(crate) fn keep_families(&self, is_used: impl Fn(Family) -> bool) {
+        let unused: Vec<Family> = Family::ALL.into_iter().filter(|family| !is_used(*family)).collect();
+        let unused_before = std::mem::replace(&mut self.state.locked().unused_families, unused.clone());
+        let ending: Vec<Family> = unused.into_iter().filter(|family| !unused_before.contains(family)).collect();
+        if ending.is_empty() {
+            return;
+        }
+        let end = || departure::end_all(&ending, &[], &self.inventory);
+        match in_namespace(self.namespace.as_deref(), end) {
+            Ok(has_closed_gate) => self.state.locked().is_gate_closed |= has_closed_gate,
+            Err(error) => tracing::warn!(%error, "failed to reset the connections of deleted Services"),
+        }
+    }
+
+    /// Ends the connections that this host only forwards, because it shuts down. `pod_ranges` are its own. The other tasks
+    /// must have stopped.
+    pub(crate) async fn end_forwarded(self, pod_ranges: Vec<IpNet>) {
+        let ended = spawn_in_namespace(self.namespace.clone(), move || {
+            let local = [self.local_networks()?, pod_ranges].concat();
+            departure::end_forwarded(&IpNet::aggregate(&local), &self.inventory);
+            Ok(())
+        });
+        if let Err(error) = ended.await.flatten() {
+            tracing::warn!(%error, "failed to reset the connections that this host forwards");
+        }
+    }
+
     /// Starts a scan for the Services that were recorded since the last call. The kernel must have their rules.
     pub(crate) fn mark_programmed(&self) {
         let mut state = self.state.locked();
         let planned = std::mem::take(&mut state.planned);
-        if !planned.is_empty() {
+        let withdrawn = state.addresses.take_withdrawn();
+        let was_gate_closed = std::mem::take(&mut state.is_gate_closed);
+        if !planned.is_empty() || !withdrawn.is_empty() || was_gate_closed {
+            state.is_gate_due |= was_gate_closed;
             state.due.extend(planned.into_iter().map(|name| (name, 0)));
+            state.withdrawn.extend(withdrawn);
             self.programmed.notify_one();
         }
     }
 
-    async fn run(self, namespace: Option<PathBuf>) {
+    async fn run(self) {
+        self.open_gate().await;
         loop {
             let is_rescan_due = !self.state.locked().due.is_empty();
+            let is_gate_due = self.state.locked().is_gate_due;
             tokio::select! {
                 () = self.programmed.notified() => {}
                 () = tokio::time::sleep(RESCAN_DELAY), if is_rescan_due => {}
+                () = tokio::time::sleep(GATE_RETRY_DELAY), if is_gate_due => {}
             }
+            self.open_gate().await;
+            self.end_withdrawn().await;
             let due = std::mem::take(&mut self.state.locked().due);
             let started = Instant::now();
             let resets = self.clone();
             let names = Vec::from_iter(due.keys().cloned());
-            let scanned = spawn_in_namespace(namespace.clone(), move || resets.scan(&names)).await;
+            let scanned = spawn_in_namespace(self.namespace.clone(), move || resets.scan(&names)).await;
             let is_clean = match scanned.flatten() {
                 Ok(0) => true,
                 Ok(connections) => {
@@ -153,6 +230,47 @@ impl Resets {
             }
             tokio::time::sleep((started.elapsed() * PAUSE_FACTOR).min(MAX_PAUSE)).await;
         }
+    }
+
+    /// Lets new connections pass again, if that is due.
+    async fn open_gate(&self) {
+        if !std::mem::take(&mut self.state.locked().is_gate_due) {
+            return;
+        }
+        let remove = || keeper::remove_closing().map_err(io::Error::other);
+        if let Err(error) = spawn_in_namespace(self.namespace.clone(), remove).await.flatten() {
+            tracing::warn!(%error, "cannot remove the rules that hold back new connections; retrying");
+            self.state.locked().is_gate_due = true;
+        }
+        self.inventory.release_tables(|id| id.name == CLOSING_TABLE);
+    }
+
+    /// Resets the connections from other hosts to the withdrawn addresses. Those of local clients go on.
+    async fn end_withdrawn(&self) {
+        let withdrawn = std::mem::take(&mut self.state.locked().withdrawn);
+        if withdrawn.is_empty() {
+            return;
+        }
+        let resets = self.clone();
+        let ended = spawn_in_namespace(self.namespace.clone(), move || {
+            let local = resets.local_networks()?;
+            let is_cut_off = |connection: &OpenConnection| {
+                let address = connection.flow.destination.ip();
+                let is_withdrawn = withdrawn.contains(&address) && !resets.state.locked().addresses.is_in_use(address);
+                is_withdrawn && connection.is_translated() && !departure::is_in(&local, connection.client)
+            };
+            let connections = list_admitted(&Family::ALL, is_cut_off)?;
+            reset_and_wait(connections, std::time::Instant::now() + WITHDRAWAL_RESET_TIME)
+        });
+        if let Err(error) = ended.await.flatten() {
+            tracing::warn!(%error, "failed to reset the connections to withdrawn LoadBalancer addresses");
+        }
+    }
+
+    /// Returns the addresses of this host and the networks of its guests. Blocks.
+    fn local_networks(&self) -> io::Result<Vec<IpNet>> {
+        let guests = self.state.locked().guests.clone();
+        Ok([host::local_networks()?, guests].concat())
     }
 
     /// Resets the connections of the Services `names`, and returns how many there were. Blocks.
@@ -173,7 +291,11 @@ impl Resets {
             let candidates: Vec<FlowSelector> = in_family
                 .map(|&(frontend, endpoint)| FlowSelector { family, frontend, answered: ReplySource::By(endpoint) })
                 .collect();
-            if candidates.is_empty() { Ok(0) } else { reset_connections(family, &candidates, is_closed) }
+            if candidates.is_empty() {
+                Ok(0)
+            } else {
+                reset_connections(family, &candidates, is_closed, &self.follow_ups)
+            }
         };
         // A failure in one family must not skip the other.
         Family::ALL.map(scan_family).into_iter().sum()

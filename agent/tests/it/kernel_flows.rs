@@ -167,13 +167,13 @@ fn echo(stream: &mut TcpStream) -> io::Result<()> {
     stream.read_exact(&mut [0; 6])
 }
 
-/// Repeats the echo request until it fails. Returns the error kind and the time until the failure.
-fn echo_until_error(stream: &mut TcpStream) -> (ErrorKind, Duration) {
+/// Repeats the echo request until it fails. Returns the kind of the error.
+fn echo_until_error(stream: &mut TcpStream) -> ErrorKind {
     let started = Instant::now();
     loop {
         match echo(stream) {
             Ok(()) => assert!(started.elapsed() < RESPONSE_TIMEOUT, "the connection is still open"),
-            Err(error) => return (error.kind(), started.elapsed()),
+            Err(error) => return error.kind(),
         }
     }
 }
@@ -198,29 +198,10 @@ fn count_flows(net: &Net, protocol: &str, port: u16) -> usize {
     listing.lines().filter(|line| line.contains("dport=")).count()
 }
 
-/// Returns the number of TCP resets that a namespace has sent.
-fn count_resets(net: &Net, namespace: &str) -> u64 {
-    let counters = sh(&format!("ip netns exec {} cat /proc/net/snmp", net.name(namespace)));
-    let tcp: Vec<Vec<&str>> =
-        counters.lines().filter(|line| line.starts_with("Tcp:")).map(|line| line.split(' ').collect()).collect();
-    let column = tcp[0].iter().position(|header| *header == "OutRsts").unwrap();
-    tcp[1][column].parse().unwrap()
-}
-
-/// Waits until the node has no translated TCP flow to `pod`. A client that sent earlier would back off exponentially,
-/// which would distort the measured time.
-fn wait_for_tcp_cleanup(net: &Net, pod: u8) {
-    let count_pod_flows = || -> usize {
-        let count_in_family = |(family, pod): (&str, String)| {
-            let listing = sh(&format!("ip netns exec {} conntrack -L -f {family} -p tcp", net.name("node")));
-            let to_pod =
-                |line: &&str| line.contains(&format!(" src={pod} ")) && !line.contains(&format!(" dst={pod} "));
-            listing.lines().filter(to_pod).count()
-        };
-        let v4 = ("ipv4", format!("10.244.{pod}.2"));
-        count_in_family(v4) + count_in_family(("ipv6", format!("fd00:244:{pod}::2")))
-    };
-    poll_until("flows to the dead pod are deleted", count_pod_flows, |count| *count == 0);
+/// Waits for the reset without sending anything, as a subscriber does.
+fn assert_reset_while_reading(mut stream: TcpStream, destination: &str) {
+    let result = uninterrupted(|| stream.read(&mut [0])).map_err(|error| error.kind());
+    assert_eq!(result, Err(ErrorKind::ConnectionReset), "{destination}");
 }
 
 fn dead_pod<P: Plane>(net: &Net, start: &StartPlane<'_, P>) {
@@ -232,24 +213,15 @@ fn dead_pod<P: Plane>(net: &Net, start: &StartPlane<'_, P>) {
     // The pod disappears without sending a FIN or RST.
     sh(&format!("ip -n {} link set eth0 down", net.name("pod1")));
     plane.update(&[dual_stack_service(&[PodState::Ready(2)])]);
-    wait_for_tcp_cleanup(net, 1);
-    for (destination, mut stream) in connections {
-        let (kind, elapsed) = echo_until_error(&mut stream);
-        assert_eq!(kind, ErrorKind::ConnectionReset, "{destination} after {elapsed:?}");
-        assert!(elapsed < Duration::from_secs(1), "{destination}: {elapsed:?}");
+    for (destination, stream) in connections {
+        assert_reset_while_reading(stream, destination);
     }
-    // The resets came from pod2: conntrack picked the connections up mid-stream and sent them there, and pod2 has no
-    // sockets for them.
-    assert!(count_resets(net, "pod2") >= 3, "{}", count_resets(net, "pod2"));
     // Connections must also be reset when no endpoint is left.
     let last_connections = [ECHO, ECHO_V6].map(|destination| (destination, connect(net, destination)));
     sh(&format!("ip -n {} link set eth0 down", net.name("pod2")));
     plane.update(&[dual_stack_service(&[])]);
-    wait_for_tcp_cleanup(net, 2);
-    for (destination, mut stream) in last_connections {
-        let (kind, elapsed) = echo_until_error(&mut stream);
-        assert_eq!(kind, ErrorKind::ConnectionReset, "{destination} after {elapsed:?}");
-        assert!(elapsed < Duration::from_secs(1), "{destination}: {elapsed:?}");
+    for (destination, stream) in last_connections {
+        assert_reset_while_reading(stream, destination);
     }
 }
 
@@ -275,7 +247,7 @@ fn draining_pod<P: Plane>(net: &Net, start: &StartPlane<'_, P>) {
         poll_until("the flow leaves the removed pod", || request(dns).unwrap_or_default(), |answer| answer == "pod2");
     }
     for mut stream in connections {
-        assert_eq!(echo_until_error(&mut stream).0, ErrorKind::ConnectionReset);
+        assert_eq!(echo_until_error(&mut stream), ErrorKind::ConnectionReset);
     }
 }
 
@@ -351,7 +323,7 @@ fn agent_restart<P: Plane>(net: &Net, start: &StartPlane<'_, P>) {
         || request_draining(DNS).unwrap_or_default(),
         |answer| answer == "pod1",
     );
-    assert_eq!(echo_until_error(&mut draining_stream).0, ErrorKind::ConnectionReset);
+    assert_reset_while_reading(draining_stream, ECHO);
     echo(&mut ready_stream).unwrap();
     drop(plane);
 }
@@ -448,7 +420,7 @@ fn closed_connection<P: Plane>(net: &Net, start: &StartPlane<'_, P>) {
     drop(first);
     let mut open = connect(net, ECHO);
     plane.update(&[ipv4_service(&[PodState::Ready(2)])]);
-    assert_eq!(echo_until_error(&mut open).0, ErrorKind::ConnectionReset);
+    assert_eq!(echo_until_error(&mut open), ErrorKind::ConnectionReset);
     // Wait for both conntrack cleanup passes.
     std::thread::sleep(Duration::from_millis(1_200));
     let listing = sh(&format!("ip netns exec {} conntrack -L -p tcp --orig-port-src 40123", net.name("node")));
@@ -485,7 +457,7 @@ fn large_conntrack_table<P: Plane>(net: &Net, start: &StartPlane<'_, P>) {
         |answer| answer == "pod2",
     );
     let cleanup_time = started.elapsed();
-    assert_eq!(echo_until_error(&mut stream).0, ErrorKind::ConnectionReset);
+    assert_eq!(echo_until_error(&mut stream), ErrorKind::ConnectionReset);
     assert!(count() > flow_count - 100, "unrelated flows must be kept");
     plane.update_unchecked(&[ipv4_service(&[PodState::Ready(1)])]);
     let under_load = fastest_update(&mut plane);

@@ -6,6 +6,8 @@
 //! | Its systemd unit is stopped | Its LoadBalancer addresses move |
 //! | A restart, or an unknown reason | Nothing |
 //!
+//! At a shutdown, the connections that the host only forwards are reset once all tasks have stopped.
+//!
 //! Invariant: every other task keeps running during the handover, which takes at most 7 s.
 
 mod reason;

@@ -39,17 +39,25 @@ pub(crate) use table_reader::TableReader;
 
 use crate::kernel::{KernelError, catalog};
 
-/// Removes every table and chain of the [`catalog`].
+/// Removes every table and chain of the [`catalog`], except those of [`remove_closing`].
 ///
 /// # Errors
 /// The first removal that fails. The others are still made.
 pub(crate) fn remove_all() -> Result<(), KernelError> {
     let mut result = Ok(());
-    for name in catalog::TABLES {
+    for name in catalog::TABLES.into_iter().filter(|name| *name != catalog::CLOSING_TABLE) {
         result = result.and(remove_tables(name));
     }
-    for group in catalog::CHAIN_GROUPS {
+    for group in catalog::CHAIN_GROUPS.into_iter().filter(|group| **group != catalog::CLOSING_CHAINS) {
         result = result.and(remove_chains(group));
     }
     result
+}
+
+/// Removes the rules that hold back new connections. They have to outlast the data plane.
+///
+/// # Errors
+/// The first removal that fails. The other is still made.
+pub(crate) fn remove_closing() -> Result<(), KernelError> {
+    remove_tables(catalog::CLOSING_TABLE).and(remove_chains(&catalog::CLOSING_CHAINS))
 }

@@ -336,6 +336,7 @@ fn cleanup_removes_the_whole_catalog_and_nothing_else() {
         }
 
         remove_all().unwrap();
+        super::remove_closing().unwrap();
         assert_eq!(list_iptables(), foreign);
         let tables = sh("nft list tables");
         let named_fairlead: Vec<&str> = tables.lines().filter(|line| line.contains("fairlead")).collect();

@@ -318,3 +318,12 @@ pub(crate) fn remove_routes() -> Result<(), KernelError> {
     let removed = Routing::open().and_then(|mut routing| routing.remove_all());
     removed.map_err(|source| KernelError::Netlink { what: "removing the pod network".to_owned(), source })
 }
+
+/// Returns the other nodes' ranges that [`remove_routes`] makes unreachable. Blocks.
+///
+/// # Errors
+/// The routes cannot be read.
+pub(crate) fn routed_ranges() -> Result<Vec<ipnet::IpNet>, KernelError> {
+    let ranges = Routing::open().and_then(|mut routing| routing.routed_ranges());
+    ranges.map_err(|source| KernelError::Netlink { what: "reading the pod network's routes".to_owned(), source })
+}

@@ -29,7 +29,7 @@ pub use bridges::remove_unused_bridges;
 pub(crate) use engine_network::EngineNetwork;
 pub use engine_network::forget_engine_network;
 pub use engine_settings::EngineSettings;
-pub(crate) use installer::remove_routes;
+pub(crate) use installer::{remove_routes, routed_ranges};
 #[cfg(test)]
 pub(crate) use rules::all_tables;
 pub(crate) use rules::sample_tables;

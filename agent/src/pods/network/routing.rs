@@ -111,6 +111,13 @@ impl Routing {
         policy_routing::sync(&[])
     }
 
+    /// Returns the destinations of the routes to other nodes.
+    pub fn routed_ranges(&mut self) -> io::Result<Vec<IpNet>> {
+        let filter = RouteFilter { protocol: Some(POD_ROUTE_PROTOCOL.into()), ..RouteFilter::default() };
+        let is_to_node = |route: &RouteEntry| route.metric == METRIC && route.kind == RouteType::Unicast;
+        Ok(self.socket.routes(&filter)?.into_iter().filter(is_to_node).map(|route| route.destination).collect())
+    }
+
     /// Gives the tunnel the first address of each of the node's ranges, and no other global address.
     fn sync_addresses(&mut self, plan: &Plan, tunnel: u32) -> io::Result<()> {
         let mut missing: BTreeSet<IpAddr> = plan.cidrs.iter().map(IpNet::network).collect();

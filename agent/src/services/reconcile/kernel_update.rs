@@ -71,6 +71,10 @@ impl<P: Plane> Reconciler<P> {
         // Some values in the rules are arbitrary, such as IDs, marks and the order of slots. This copies the kernel's
         // choices into `desired`, so that the diff leaves alone the rules that are already correct.
         P::adopt(desired, &observed);
+        if let Some(resets) = &self.resets {
+            // Only a full sync removes all rules of a family.
+            resets.keep_families(|family| P::uses(desired, family));
+        }
         let mut ops = P::diff(&observed, desired, self.retry.style);
         if !self.stale_flows_deleted {
             // Endpoints may have gone while no agent ran. The diff cannot detect their conntrack entries.

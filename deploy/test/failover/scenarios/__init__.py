@@ -13,6 +13,7 @@ from deploy.test.failover.scenarios import (  # noqa: F401
     pairs,
     priorities,
     random_faults,
+    readers,
     retries,
     routed,
     sessions,

@@ -54,6 +54,13 @@ impl Filter {
         flows.map(filter_for).reduce(Self::common_with).unwrap_or_default()
     }
 
+    /// Returns the narrowest filter for the TCP connections that one of `endpoints` answers.
+    pub(super) fn tcp_answered_by(endpoints: impl Iterator<Item = SocketAddr>) -> Self {
+        let filter_for =
+            |endpoint: SocketAddr| Self { reply_source: (Some(endpoint.ip()), Some(endpoint.port())), ..Self::tcp() };
+        endpoints.map(filter_for).reduce(Self::common_with).unwrap_or_else(Self::tcp)
+    }
+
     /// Returns the filter for the UDP flows that start at `source`.
     pub(super) fn udp_from(source: SocketAddr) -> Self {
         Self { protocol: Some(Protocol::Udp), source: Some(source), ..Self::default() }

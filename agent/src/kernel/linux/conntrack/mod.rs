@@ -1,14 +1,16 @@
 //! Deletes stale conntrack entries on a background thread, so that rule updates are acknowledged without waiting for
-//! it.
+//! it. An open TCP connection is [`reset`] instead, so that neither end goes on waiting.
 //!
 //! A scan dumps the conntrack table for all pending requests together. Its cost grows with the number of flows, which
 //! must not add to the latency of rule updates. Scans are throttled to a small share of a core, and requests that
 //! arrive in the meantime join the next scan. Deletion is best effort: failures are logged.
 //!
-//! Invariant: a TCP connection to an endpoint that a later batch serves again is not deleted. The same holds for flows
+//! Invariant: a TCP connection to an endpoint that a later batch serves again is not ended. The same holds for flows
 //! of any protocol in the sweep at startup.
 
+mod connection;
 mod filter;
+mod follow_up;
 mod reset;
 mod socket;
 mod table;
@@ -18,11 +20,14 @@ use crate::kernel::linux::namespace::in_namespace;
 use crate::plan::Family;
 use crate::plan::flows::{Flow, FlowSelector, Frontend, ReplySource};
 use crate::plan::service::Protocol;
+pub(crate) use connection::{OpenConnection, list_admitted, list_translated_to};
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::lock::ignore_poison;
 use filter::Filter;
+pub(crate) use follow_up::{FollowUps, reset_and_wait};
 use nix::sys::resource::{UsageWho, getrusage};
 use nix::sys::time::TimeValLike as _;
+use reset::Resetter;
 pub(crate) use reset::reset_connections;
 pub(crate) use socket::ConntrackSocket;
 use std::collections::{BTreeMap, BTreeSet};
@@ -72,6 +77,7 @@ pub(super) struct ConntrackCleaner {
 struct Shared {
     state: Mutex<State>,
     changed: Condvar,
+    follow_ups: FollowUps,
 }
 
 #[derive(Debug, Default)]
@@ -111,6 +117,18 @@ impl ConntrackCleaner {
         state.served_at.extend(endpoints.map(|endpoint| (endpoint, sequence)));
     }
 
+    /// Resets those of `connections` whose entries the kernel deletes in the next seconds.
+    pub(super) fn reset_when_forgotten(&self, namespace: Option<&Path>, connections: Vec<OpenConnection>) {
+        if connections.is_empty() {
+            return;
+        }
+        let add_all =
+            || connections.into_iter().for_each(|connection| self.shared.follow_ups.add_endangered(connection));
+        if let Err(error) = in_namespace(namespace, add_all) {
+            tracing::warn!(%error, "failed to reset the connections that have lost their conntrack entries");
+        }
+    }
+
     /// Queues `flows` for deletion, and starts the worker thread on first use.
     pub(super) fn schedule_deletion(&self, namespace: Option<&Path>, flows: Vec<FlowSelector>) {
         if flows.is_empty() {
@@ -130,7 +148,7 @@ impl ConntrackCleaner {
         let mut thread = self.thread.locked();
         if thread.is_none() {
             let (shared, namespace) = (self.shared.clone(), namespace.map(Path::to_owned));
-            let work = move || Worker { shared, namespace, table: None }.run();
+            let work = move || Worker { shared, namespace, sockets: None }.run();
             match std::thread::Builder::new().name("conntrack".into()).spawn(work) {
                 Ok(handle) => *thread = Some(handle),
                 Err(error) => tracing::warn!(%error, "failed to start the thread that deletes stale conntrack entries"),
@@ -196,6 +214,15 @@ impl State {
             flow.protocol == Protocol::Tcp || matches!(request.flows.answered, ReplySource::ByOthersThan(_));
         is_eligible && self.served_at.get(&flow.answered_from).is_some_and(|served_at| *served_at > request.sequence)
     }
+
+    /// Returns whether one of the requests in `index` still applies to `entry`.
+    fn is_stale(&self, entry: &Entry<'_>, index: &RequestIndex<'_>) -> bool {
+        let is_answered_connection = entry.flow.protocol == Protocol::Tcp && !entry.unanswered;
+        index.matching(&entry.flow).any(|request| match request.flows.answered {
+            ReplySource::Itself => !is_answered_connection,
+            _ => !self.is_protected(&entry.flow, request),
+        })
+    }
 }
 
 /// The requests of a scan, indexed by frontend and by the endpoint that they name, if any.
@@ -226,7 +253,7 @@ impl<'a> RequestIndex<'a> {
 struct Worker {
     shared: Arc<Shared>,
     namespace: Option<PathBuf>,
-    table: Option<Table>,
+    sockets: Option<(Table, Resetter)>,
 }
 
 impl Worker {
@@ -234,17 +261,21 @@ impl Worker {
         let mut throttle = Throttle::new(Instant::now());
         while self.wait(&throttle) {
             std::thread::sleep(SCAN_DELAY);
-            let (started, cpu_before) = (Instant::now(), cpu_time());
+            let started = Instant::now();
             let requests = self.shared.state.locked().take_due();
-            match self.scan(&requests) {
+            // A reset opens sockets, so the whole scan runs in the namespace.
+            let namespace = self.namespace.clone();
+            let scanned = in_namespace(namespace.as_deref(), || {
+                let cpu_before = cpu_time();
+                let result = self.scan(&requests);
+                (result, cpu_time().saturating_sub(cpu_before))
+            });
+            let (result, cost) = scanned.unwrap_or_else(|error| (Err(io::Error::other(error)), Duration::ZERO));
+            match result {
                 Ok(count) => metrics::counter!("fairlead_agent_flows_forgotten_total").increment(count as u64),
-                Err(error) => {
-                    self.table = None;
-                    tracing::warn!(%error, "failed to delete stale conntrack entries");
-                }
+                Err(error) => tracing::warn!(%error, "failed to delete stale conntrack entries"),
             }
             metrics::histogram!("fairlead_agent_flows_look_seconds").record(started.elapsed().as_secs_f64());
-            let cost = cpu_time().saturating_sub(cpu_before);
             throttle.charge(requests.iter().map(|request| &request.flows), cost, Instant::now());
             self.shared.state.locked().finish_scan(requests);
         }
@@ -265,48 +296,65 @@ impl Worker {
         }
     }
 
+    /// Returns the number of flows that it has ended. After an error, the next scan opens new sockets.
     fn scan(&mut self, requests: &[DeleteRequest]) -> io::Result<usize> {
-        let mut table = match self.table.take() {
-            Some(table) => table,
-            None => in_namespace(self.namespace.as_deref(), Table::open).map_err(io::Error::other)??,
+        let (mut table, mut resetter) = match self.sockets.take() {
+            Some(sockets) => sockets,
+            None => (Table::open()?, Resetter::open()?),
         };
         let flow_count = usize::try_from(table.count()?).unwrap_or(usize::MAX);
         let mut deleted = 0;
         if flow_count > 0 {
             for ((family, _), group) in group_into_dumps(requests, flow_count) {
                 let filter = Filter::common(group.iter().map(|request| &request.flows));
-                deleted += self.scan_family(&mut table, family, &RequestIndex::new(group.into_iter()), filter)?;
+                let index = RequestIndex::new(group.into_iter());
+                deleted += self.scan_family(&mut table, &mut resetter, family, &index, filter)?;
             }
         }
-        self.table = Some(table);
+        self.sockets = Some((table, resetter));
         Ok(deleted)
     }
 
     fn scan_family(
         &self,
         table: &mut Table,
+        resetter: &mut Resetter,
         family: Family,
         index: &RequestIndex<'_>,
         filter: Filter,
     ) -> io::Result<usize> {
-        table.delete_where(family, filter, |mut entries, delete| {
+        let mut first_error = None;
+        let count = table.delete_where(family, filter, |mut entries, delete| {
             entries.retain(|entry| index.matching(&entry.flow).next().is_some());
             if entries.is_empty() {
                 return Ok(0);
             }
+            let (open, mut others): (Vec<Entry<'_>>, _) = entries.into_iter().partition(|entry| entry.is_open);
+
             // Hold the lock until the entries are deleted. An endpoint that is served again is recorded under this lock
             // before it gets its first new flow.
             let state = self.shared.state.locked();
-            let is_stale = |entry: &Entry<'_>| {
-                let is_answered_connection = entry.flow.protocol == Protocol::Tcp && !entry.unanswered;
-                index.matching(&entry.flow).any(|request| match request.flows.answered {
-                    ReplySource::Itself => !is_answered_connection,
-                    _ => !state.is_protected(&entry.flow, request),
-                })
-            };
-            entries.retain(is_stale);
-            delete(&entries)
-        })
+            others.retain(|entry| state.is_stale(entry, index));
+            let mut count = delete(&others)?;
+            drop(state);
+
+            // Resets are too slow for that, because rule updates wait for the lock. Each connection is judged after it
+            // was listed and just before its reset, so it is older than any batch that serves its endpoint again.
+            for entry in open.iter().filter(|entry| self.shared.state.locked().is_stale(entry, index)) {
+                let connection = OpenConnection::new(entry);
+                // One failure must not keep the other connections open.
+                if let Err(error) = resetter.reset(&connection) {
+                    first_error.get_or_insert(error);
+                }
+                self.shared.follow_ups.add(connection);
+                count += 1;
+            }
+            Ok(count)
+        })?;
+        if let Some(error) = first_error {
+            tracing::warn!(%error, "failed to reset connections to endpoints that are gone");
+        }
+        Ok(count)
     }
 }
 

@@ -3,20 +3,21 @@
 //! A peer accepts a reset only with the exact sequence number, which ctnetlink does not report. The kernel, however,
 //! answers any segment to a closed port with such a reset. The connection's conntrack entry is therefore replaced with
 //! one entry per end that translates its segments to port 0 of this host. Each end is then sent a segment outside its
-//! window, which it must acknowledge (RFC 9293, section 3.10.7.4). If that is lost, its next write has the same effect.
+//! window, which it must acknowledge (RFC 9293, section 3.10.7.4). If that is lost, its next write has the same effect,
+//! and [`follow_up`](super::follow_up) tries a client again.
 //!
 //! Invariant: a new connection from the same port is not affected. The entries are in the state `CLOSE`, so a SYN
 //! replaces them.
 
+use super::connection::OpenConnection;
+use super::follow_up::FollowUps;
 use super::table::{
-    DELETE, DESTINATION_PORT, Entry, FlowTuple, GET, ID, MARK, NEW, NFGENMSG_BYTES, PROTOCOL_STATE, SEEN_REPLY, STATUS,
-    TCP, TCP_STATE, TUPLE_ORIGINAL, TUPLE_PROTOCOL, TUPLE_REPLY, Table, put_tuple,
+    DELETE, FlowTuple, ID, MARK, NEW, PROTOCOL_STATE, SEEN_REPLY, STATUS, TCP, TCP_STATE, TIMEOUT, TUPLE_ORIGINAL,
+    TUPLE_REPLY, Table, put_tuple,
 };
 use crate::kernel::linux::conntrack::filter::Filter;
 use crate::kernel::linux::nftables::netlink::family_number;
-use crate::kernel::linux::wire::{
-    CREATE, EXCLUSIVE, NetlinkSocket, Request, find_attribute, octets, put_attribute, put_nested,
-};
+use crate::kernel::linux::wire::{CREATE, EXCLUSIVE, NetlinkSocket, Request, octets, put_attribute, put_nested};
 use crate::packet::tcp::{self, ACK, SYN};
 use crate::plan::Family;
 use crate::plan::flows::{Flow, FlowSelector};
@@ -30,6 +31,8 @@ use std::ops::RangeInclusive;
 
 /// How long an entry waits for a client that the first segment did not reach.
 const TIMEOUT_SECONDS: u32 = 3_600;
+/// An entry with less time left has seen a segment of the client, which gave it the short timeout of a closed connection.
+const MIN_UNANSWERED_SECONDS: u32 = TIMEOUT_SECONDS - 60;
 /// No socket can listen on this port, so the kernel answers every segment to it with a reset.
 const CLOSED_PORT: u16 = 0;
 /// The ports to which the kernel may translate the source of an end's segments.
@@ -37,7 +40,6 @@ const SOURCE_PORTS: RangeInclusive<u16> = 1_024..=u16::MAX;
 
 // linux/netfilter/nfnetlink_conntrack.h
 const NAT_SOURCE: u16 = 6;
-const TIMEOUT: u16 = 7;
 const NAT_DESTINATION: u16 = 13;
 const NAT_V4_ADDRESS: u16 = 1;
 const NAT_PORTS: u16 = 3;
@@ -64,9 +66,10 @@ pub(crate) fn reset_connections(
     family: Family,
     candidates: &[FlowSelector],
     is_closed: impl Fn(&Flow) -> bool,
+    follow_ups: &FollowUps,
 ) -> io::Result<usize> {
     let mut table = Table::open()?;
-    let mut socket = NetlinkSocket::open(NETLINK_NETFILTER)?;
+    let mut resetter = Resetter::open()?;
     let mut found = 0;
     let mut first_error = None;
     table.delete_where(family, Filter::common(candidates.iter()), |entries, delete| {
@@ -82,9 +85,11 @@ pub(crate) fn reset_connections(
             }
             found += 1;
             // One failure must not keep the other connections open.
-            if let Err(error) = reset(&mut socket, family, &entry) {
+            let connection = OpenConnection::new(&entry);
+            if let Err(error) = resetter.reset(&connection) {
                 first_error.get_or_insert(error);
             }
+            follow_ups.add(connection);
         }
         delete(&unanswered)
     })?;
@@ -94,41 +99,85 @@ pub(crate) fn reset_connections(
     }
 }
 
-/// Replaces the entry of one connection with those of its ends, and makes each end send a segment.
-fn reset(socket: &mut NetlinkSocket, family: Family, entry: &Entry<'_>) -> io::Result<()> {
-    // A firewall with connection tracking passes a SYN-ACK to a client whatever its sequence number, but never one to
-    // a server.
-    let client = End::new(entry.source, entry.flow.destination, SYN | ACK);
-    let server = End::new(entry.flow.answered_from, entry.reply_destination, ACK);
-    let ends: Vec<End> = [client, server].into_iter().flatten().collect();
+/// Resets connections. It must stay on a thread in the network namespace in which it was opened.
+pub(super) struct Resetter {
+    socket: NetlinkSocket,
+    table: Table,
+}
 
-    let delete = request(DELETE, 0, family, |out| {
-        put_tuple(out, TUPLE_ORIGINAL, &tcp_tuple(entry.source, entry.flow.destination));
-        put_attribute(out, ID, entry.id);
-    });
-    // One batch leaves little time for a packet to create an entry of its own.
-    let mut requests = vec![delete];
-    requests.extend(ends.iter().map(|end| end.create(family)));
-    let failures = socket.send_batch(&requests)?;
+impl Resetter {
+    pub(super) fn open() -> io::Result<Self> {
+        Ok(Self { socket: NetlinkSocket::open(NETLINK_NETFILTER)?, table: Table::open()? })
+    }
 
-    for (index, end) in ends.iter().enumerate() {
-        // The deletion is the first request.
-        let request_index = index + 1;
-        let has_entry = failures.iter().all(|(failed_index, _)| *failed_index != request_index);
-        if has_entry && let Err(error) = end.provoke(socket, family) {
+    /// Replaces the entry of one connection with those of its ends, and makes each end send a segment.
+    pub(super) fn reset(&mut self, connection: &OpenConnection) -> io::Result<()> {
+        let delete = request(DELETE, 0, connection.family(), |out| {
+            put_tuple(out, TUPLE_ORIGINAL, &client_tuple(connection));
+            put_attribute(out, ID, &connection.id);
+        });
+        self.reset_ends(connection.family(), Some(delete), [End::client(connection), End::server(connection)])
+    }
+
+    /// Resets a connection if its entry has disappeared, and returns whether it has.
+    pub(super) fn reset_if_forgotten(&mut self, connection: &OpenConnection) -> io::Result<bool> {
+        let current = self.table.with_entry(&client_tuple(connection), |entry, _| Ok(OpenConnection::new(&entry)))?;
+        if current == Some(*connection) {
+            return Ok(false);
+        }
+        // Any other entry stays. It belongs to a new connection from the same port, or to another reset.
+        self.reset_ends(connection.family(), None, [End::client(connection), End::server(connection)])?;
+        Ok(true)
+    }
+
+    /// Tries the client of a connection that was reset again, unless it has answered. Returns whether it had not.
+    pub(super) fn repeat(&mut self, connection: &OpenConnection) -> io::Result<bool> {
+        let is_unanswered = self.table.with_entry(&client_tuple(connection), |entry, _| {
+            // Otherwise the client has opened a new connection from the same port.
+            let is_being_reset = entry.flow.answered_from.port() == CLOSED_PORT;
+            Ok(is_being_reset && entry.timeout_seconds >= MIN_UNANSWERED_SECONDS)
+        })?;
+        match is_unanswered {
+            Some(false) => return Ok(false),
+            Some(true) => End::client(connection).iter().for_each(|end| self.provoke(end)),
+            // IPVS deletes whichever entry has the addresses of a connection that it forgets.
+            None => self.reset_ends(connection.family(), None, [End::client(connection), None])?,
+        }
+        Ok(true)
+    }
+
+    /// Sends the `deletion`, creates an entry for each of the `ends`, and makes those that got one send a segment.
+    fn reset_ends(&mut self, family: Family, deletion: Option<Request>, ends: [Option<End>; 2]) -> io::Result<()> {
+        let ends: Vec<End> = ends.into_iter().flatten().collect();
+        // One batch leaves little time for a packet to create an entry of its own.
+        let mut requests = Vec::from_iter(deletion);
+        let first_creation = requests.len();
+        requests.extend(ends.iter().map(|end| end.create(family)));
+        let failures = self.socket.send_batch(&requests)?;
+
+        for (request_index, end) in (first_creation..).zip(&ends) {
+            let has_entry = failures.iter().all(|(failed_index, _)| *failed_index != request_index);
+            if has_entry {
+                self.provoke(end);
+            }
+        }
+
+        let mut result = Ok(());
+        for (_, error) in failures {
+            // The connection has ended or a packet came first. The caller's next scan finds it if it is still open.
+            let is_race = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::AlreadyExists);
+            if !is_race {
+                result = Err(error);
+            }
+        }
+        result
+    }
+
+    fn provoke(&mut self, end: &End) {
+        if let Err(error) = end.provoke(&mut self.table) {
             tracing::debug!(%error, peer = %end.tuple.from, "the peer will be reset only when it next sends");
         }
     }
-
-    let mut result = Ok(());
-    for (_, error) in failures {
-        // The connection has ended or a packet came first. The caller's next scan finds it if it is still open.
-        let is_race = matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::AlreadyExists);
-        if !is_race {
-            result = Err(error);
-        }
-    }
-    result
 }
 
 /// One end of a connection.
@@ -142,6 +191,16 @@ struct End {
 }
 
 impl End {
+    /// A firewall with connection tracking passes a SYN-ACK to a client whatever its sequence number.
+    fn client(connection: &OpenConnection) -> Option<Self> {
+        Self::new(connection.client, connection.flow.destination, SYN | ACK)
+    }
+
+    /// Such a firewall never passes a SYN-ACK to a server.
+    fn server(connection: &OpenConnection) -> Option<Self> {
+        Self::new(connection.flow.answered_from, connection.reply_destination, ACK)
+    }
+
     /// Returns `None` if this host cannot send to `from`.
     fn new(from: SocketAddr, to: SocketAddr, flags: u8) -> Option<Self> {
         match local_address_towards(from) {
@@ -178,10 +237,12 @@ impl End {
     }
 
     /// Sends a segment from port 0, which the entry translates into one of the connection.
-    fn provoke(&self, netlink: &mut NetlinkSocket, family: Family) -> io::Result<()> {
+    fn provoke(&self, table: &mut Table) -> io::Result<()> {
+        // The kernel has given the entry one of the `SOURCE_PORTS`.
+        let translated_port = table.with_entry(&self.tuple, |entry, _| Ok(entry.reply_destination.port()))?;
         let header = tcp::Header {
             source_port: CLOSED_PORT,
-            destination_port: self.translated_port(netlink, family)?,
+            destination_port: translated_port.ok_or(io::ErrorKind::NotFound)?,
             sequence: 1,
             // With 0, conntrack would take a SYN-ACK for the start of a new connection.
             acknowledged: 1,
@@ -196,18 +257,6 @@ impl End {
         socket.send(&header.encode(self.local, peer.ip()))?;
         Ok(())
     }
-
-    /// Returns the one of the [`SOURCE_PORTS`] that the kernel has given to this end's entry.
-    fn translated_port(&self, netlink: &mut NetlinkSocket, family: Family) -> io::Result<u16> {
-        let get = request(GET, 0, family, |out| put_tuple(out, TUPLE_ORIGINAL, &self.tuple));
-        let messages = netlink.request(&get)?;
-        // Whatever is missing reads as empty, which fails the conversion at the end.
-        let attributes = messages.first().and_then(|(_, body)| body.get(NFGENMSG_BYTES..)).unwrap_or_default();
-        let reply_tuple = find_attribute(attributes, TUPLE_REPLY);
-        let protocol = find_attribute(reply_tuple, TUPLE_PROTOCOL);
-        let port = find_attribute(protocol, DESTINATION_PORT);
-        Ok(u16::from_be_bytes(port.try_into().map_err(io::Error::other)?))
-    }
 }
 
 /// Returns the source address of this host's route to `peer`.
@@ -217,6 +266,10 @@ fn local_address_towards(peer: SocketAddr) -> io::Result<IpAddr> {
     socket.connect(&peer.into())?;
     let local = socket.local_addr()?.as_socket().ok_or(io::ErrorKind::AddrNotAvailable)?;
     Ok(local.ip())
+}
+
+fn client_tuple(connection: &OpenConnection) -> FlowTuple {
+    tcp_tuple(connection.client, connection.flow.destination)
 }
 
 fn tcp_tuple(from: SocketAddr, to: SocketAddr) -> FlowTuple {

@@ -31,19 +31,20 @@ const MAX_DELETIONS_PER_SEND: usize = 256;
 
 const SUBSYSTEM: u16 = 1 << 8;
 pub(super) const NEW: u16 = SUBSYSTEM;
-pub(super) const GET: u16 = SUBSYSTEM | 1;
+const GET: u16 = SUBSYSTEM | 1;
 pub(super) const DELETE: u16 = SUBSYSTEM | 2;
 const STATISTICS: u16 = SUBSYSTEM | 5;
 /// CTA_STATS_GLOBAL_ENTRIES.
 const ENTRIES: u16 = 1;
 /// Size of `struct nfgenmsg`.
-pub(super) const NFGENMSG_BYTES: usize = 4;
+const NFGENMSG_BYTES: usize = 4;
 
 // linux/netfilter/nfnetlink_conntrack.h
 pub(super) const TUPLE_ORIGINAL: u16 = 1;
 pub(super) const TUPLE_REPLY: u16 = 2;
 pub(super) const STATUS: u16 = 3;
 pub(super) const PROTOCOL_STATE: u16 = 4;
+pub(super) const TIMEOUT: u16 = 7;
 pub(super) const MARK: u16 = 8;
 pub(super) const ID: u16 = 12;
 const ZONE: u16 = 18;
@@ -98,6 +99,10 @@ pub(super) struct Entry<'a> {
     pub(super) is_open: bool,
     /// Whether a Service's rules have marked the flow.
     pub(super) is_service_flow: bool,
+    /// Whether it has the whole mark, of which other programs set at most a part.
+    pub(super) is_admitted: bool,
+    /// The seconds until the entry expires, unless another packet passes.
+    pub(super) timeout_seconds: u32,
     /// Whether it has only the bit that version 0.3.0 set, and has had no reply.
     pub(super) is_one_way_with_former_mark: bool,
     /// The original source.
@@ -311,6 +316,7 @@ fn receive_acks(socket: &Socket, last: u32) -> io::Result<usize> {
 fn parse_entry(body: &[u8], family: Family) -> Option<Entry<'_>> {
     let (mut original, mut reply, mut id, mut state, mut mark) = (None, None, None, None, 0);
     let mut status = 0;
+    let mut timeout_seconds = 0;
     for (kind, value) in attributes(body.get(NFGENMSG_BYTES..)?) {
         match kind {
             TUPLE_ORIGINAL => original = Some(value),
@@ -319,6 +325,7 @@ fn parse_entry(body: &[u8], family: Family) -> Option<Entry<'_>> {
             PROTOCOL_STATE => state = find_attribute(find_attribute(value, TCP), TCP_STATE).first().copied(),
             MARK => mark = value.try_into().map_or(0, u32::from_be_bytes),
             STATUS => status = value.try_into().map_or(0, u32::from_be_bytes),
+            TIMEOUT => timeout_seconds = value.try_into().map_or(0, u32::from_be_bytes),
             ZONE => return None,
             _ => {}
         }
@@ -338,6 +345,8 @@ fn parse_entry(body: &[u8], family: Family) -> Option<Entry<'_>> {
         is_assured: status & ASSURED != 0,
         is_open: state.is_some_and(|state| OPEN.contains(&state)),
         is_service_flow: mark & SERVICE_FLOW_MARK != 0,
+        is_admitted: mark & ADMITTED_FLOW_MARK == ADMITTED_FLOW_MARK,
+        timeout_seconds,
         is_one_way_with_former_mark: mark & ADMITTED_FLOW_MARK == SERVICE_FLOW_MARK && status & SEEN_REPLY == 0,
         source: parse_tuple_end(tuple, family, true)?,
         reply_destination: parse_tuple_end(reply?, family, false)?,

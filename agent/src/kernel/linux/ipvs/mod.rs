@@ -4,6 +4,7 @@
 //! found by polling.
 
 mod failures;
+mod removal;
 mod routes;
 mod rules;
 mod servers;
@@ -13,7 +14,7 @@ pub(crate) mod timeout;
 
 pub use settings::{SysctlStatus, preflight};
 
-use crate::kernel::linux::conntrack::ConntrackCleaner;
+use crate::kernel::linux::conntrack::{ConntrackCleaner, OpenConnection};
 use crate::kernel::linux::namespace::in_namespace;
 use crate::kernel::linux::wire::{NetlinkSocket, Request};
 use crate::kernel::{Kernel, KernelError};
@@ -310,8 +311,36 @@ impl Ipvs {
         Ok(())
     }
 
-    /// Executes server operations. Records failed ones in `failed` and continues with the rest.
+    /// Executes server operations, and resets the TCP connections that they end.
     fn execute_servers(&self, ops: &[Op], failed: &mut FailedServers) -> Result<(), KernelError> {
+        // The real servers that replace others come first, and must not wait for the listing.
+        let first_removal = ops.iter().position(|op| removal::affected_server(op).is_some());
+        let (before, rest) = ops.split_at(first_removal.unwrap_or(ops.len()));
+        self.change_servers(before, failed)?;
+        if rest.is_empty() {
+            return Ok(());
+        }
+        let ending = self.prepare_removal(rest).unwrap_or_else(|error| {
+            tracing::warn!(%error, "the connections to removed endpoints end without a reset");
+            Vec::new()
+        });
+        let result = self.change_servers(rest, failed);
+        self.conntrack.reset_when_forgotten(self.namespace.as_deref(), ending);
+        result
+    }
+
+    /// Returns the connections that `ops` may end. Reads the conntrack table only if a removed server has any.
+    fn prepare_removal(&self, ops: &[Op]) -> Result<Vec<OpenConnection>, KernelError> {
+        let removed = self.with_sockets("listing real servers", |sockets| removal::quiesce(sockets, ops))?;
+        if removed.is_empty() {
+            return Ok(Vec::new());
+        }
+        let listed = in_namespace(self.namespace.as_deref(), || removal::list_connections(&removed))?;
+        listed.map_err(|source| KernelError::Netlink { what: "listing connections".to_owned(), source })
+    }
+
+    /// Records failed operations in `failed` and continues with the rest.
+    fn change_servers(&self, ops: &[Op], failed: &mut FailedServers) -> Result<(), KernelError> {
         let mut failures = Vec::new();
         for chunk in ops.chunks(SERVER_OPS_PER_CHUNK) {
             // Add real servers only after their virtual server was created. In another program's virtual server they

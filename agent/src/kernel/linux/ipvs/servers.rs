@@ -30,6 +30,8 @@ const DELETE_REAL: u8 = 7;
 const GET_REAL: u8 = 8;
 const SERVICE: u16 = 1;
 const REAL: u16 = 2;
+const ACTIVE_CONNECTIONS: u16 = 7;
+const INACTIVE_CONNECTIONS: u16 = 8;
 /// Size of the generic netlink header.
 pub(super) const GENL_HEADER_BYTES: usize = 4;
 const MASQUERADE: u32 = 0;
@@ -118,17 +120,40 @@ pub(super) fn dump_reals(
     family_id: u16,
     virtual_server: &VirtualServerId,
 ) -> io::Result<BTreeMap<SocketAddr, u32>> {
-    let mut request = genl_header(GET_REAL);
-    put_nested(&mut request, SERVICE, |out| write_virtual(out, virtual_server));
     let parse_real = |(_, body): &(u16, Vec<u8>)| {
         let real = find_attribute(body.get(GENL_HEADER_BYTES..)?, REAL);
-        let port = u16::from_be_bytes(*find_attribute(real, 2).first_chunk()?);
         let is_masqueraded = parse_u32(find_attribute(real, 3)) & FORWARDING_METHOD_MASK == MASQUERADE;
         // No desired weight equals the sentinel, so the diff repairs a server with another forwarding method.
         let weight = if is_masqueraded { parse_u32(find_attribute(real, 4)) } else { NOT_MASQUERADED };
-        Some((SocketAddr::new(parse_ip(find_attribute(real, 1), virtual_server.family())?, port), weight))
+        Some((parse_real_address(real, virtual_server.family())?, weight))
     };
-    Ok(socket.dump(family_id, &request)?.iter().filter_map(parse_real).collect())
+    Ok(socket.dump(family_id, &list_reals_request(virtual_server))?.iter().filter_map(parse_real).collect())
+}
+
+/// Returns the real servers of one virtual server that have connections, including recently closed ones.
+pub(super) fn dump_reals_in_use(
+    socket: &mut NetlinkSocket,
+    family_id: u16,
+    virtual_server: &VirtualServerId,
+) -> io::Result<BTreeSet<SocketAddr>> {
+    let parse_if_in_use = |(_, body): &(u16, Vec<u8>)| {
+        let real = find_attribute(body.get(GENL_HEADER_BYTES..)?, REAL);
+        // A half-closed connection counts as inactive.
+        let counts = [ACTIVE_CONNECTIONS, INACTIVE_CONNECTIONS].map(|kind| parse_u32(find_attribute(real, kind)));
+        parse_real_address(real, virtual_server.family()).filter(|_| counts != [0, 0])
+    };
+    Ok(socket.dump(family_id, &list_reals_request(virtual_server))?.iter().filter_map(parse_if_in_use).collect())
+}
+
+fn list_reals_request(virtual_server: &VirtualServerId) -> Vec<u8> {
+    let mut request = genl_header(GET_REAL);
+    put_nested(&mut request, SERVICE, |out| write_virtual(out, virtual_server));
+    request
+}
+
+fn parse_real_address(real: &[u8], family: Family) -> Option<SocketAddr> {
+    let port = u16::from_be_bytes(*find_attribute(real, 2).first_chunk()?);
+    Some(SocketAddr::new(parse_ip(find_attribute(real, 1), family)?, port))
 }
 
 fn parse_virtual_server(service: &[u8]) -> Option<(VirtualServerId, VirtualServer)> {
