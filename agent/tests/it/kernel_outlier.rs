@@ -10,6 +10,7 @@ use crate::common::node::{Node, PATIENCE};
 use crate::common::{endpoint, guest_kernel, service};
 use fairlead_agent::Mode;
 use fairlead_agent::kernel::linux::Nftables;
+use fairlead_proto::model::annotations::internal::CONNECTION_RETRIES;
 use fairlead_proto::model::annotations::{OUTLIER_EJECTION, SCHEDULER};
 use fairlead_proto::v1::agent_message::Kind;
 use fairlead_proto::v1::{DataplaneAnswer, DataplaneQuery, Endpoint, ServiceItem, server_message};
@@ -34,6 +35,8 @@ fn web() -> Web {
     let mut item = service("web", "10.96.0.10", &["http:80:30080/TCP", "echo:81/TCP"]);
     item.r#type = "NodePort".into();
     item.cluster_ips.push("fd00:96::10".into());
+    // The tests have to see each refusal.
+    item.annotations.insert(CONNECTION_RETRIES.into(), "false".into());
     let pods =
         [("10.244.1.2", "node1"), ("10.244.2.2", "node2"), ("fd00:244:1::2", "node1"), ("fd00:244:2::2", "node2")];
     (item, pods.map(|(address, node)| endpoint(address, node, &["http:8080/TCP", "echo:8081/TCP"])).into())
