@@ -22,6 +22,7 @@ from deploy.test.hosts.profiles import (  # noqa: F401
     policy_closed,
     policy_matrix,
     policy_operations,
+    retries,
     tools,
     user_namespace,
 )

@@ -103,6 +103,8 @@ def counters(case):
     services = good, closed, dropped, _ = case.cluster.create_services("good", "closed", "dropped", "empty")
     for service, count in ((good, 4), (closed, 2), (dropped, 2)):
         case.eventually("the endpoints", lambda s=service, n=count: differs(len(case.cluster.endpoints(s)), n))
+    # The clients of these requests would give up before the retries end.
+    case.cluster.cli("annotate", "service", "closed", "fairlead.io/connection-retries=false")
     case.cluster.program_a_change()
     wait_until_counting(case, *services)
 
