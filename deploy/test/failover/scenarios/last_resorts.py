@@ -69,7 +69,8 @@ class Pair:
         lab.eventually(f"{name}: floating", lambda: self._floating_problems(node), TAKEOVER_SECONDS)
 
     def exported_by(self, node):
-        return set(node.host.run("ip", "route", "show", "table", "all").stdout.split()) & set(self.routed)
+        routes = node.host.run("ip", "route", "show", "table", "all", "type", "blackhole").stdout
+        return set(routes.split()) & set(self.routed)
 
     def _layer2_problems(self, node):
         problems = []
