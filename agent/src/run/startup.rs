@@ -6,14 +6,13 @@
 
 use super::context::Context;
 use super::{failover, modes, node_ips, pod_network, policy, workloads};
-use crate::cluster::server_link::ServerLink;
 use crate::cluster::view::shared::{ClusterFacts, SharedView};
 use crate::cluster::view::store::{SavedState, ViewStore};
 use crate::config::{Config, RunOptions};
 use crate::diagnostics::inspect::{Inspector, WithInventory};
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::error::AgentError;
-use crate::failover::shutdown;
+use crate::failover::shutdown::{self, StopHandle};
 use crate::host::{self, DnsAddress, Host};
 use crate::kernel::Kernel;
 use crate::kernel::keeper::Inventory;
@@ -145,8 +144,7 @@ impl Startup {
         let diagnosis = local_diagnosis::serve(config.state_dir.clone(), sync.local_diagnostics(), cancel.clone());
         tasks.spawn_infallible("local diagnosis", diagnosis);
         let bus = config.workloads.as_ref().map_or(Bus::Off, |settings| settings.systemd.clone());
-        let hand_over = shutdown::run(options.stop.clone(), bus.clone(), link.clone(), cancel.clone());
-        tasks.spawn_infallible("shutdown", hand_over);
+        tasks.spawn_infallible("shutdown", shutdown::run(options.stop.clone(), bus.clone(), link, cancel.clone()));
         let probes = ProbeController::from_parts(shared.clone(), sync.pod_reports(), node_ip, discovery.locals, bus)
             .with_node_ip_updates(host.node_ip)
             .with_workloads(discovery.probe_link);
@@ -178,7 +176,7 @@ impl Startup {
         let switch = modes::clean_previous_modes(mode, namespace, facts.names, prefix_history, progress, cancel);
         tasks.spawn_infallible("switch", switch);
 
-        run_until_exit(tasks, link, resets, config.pod_cidrs).await
+        run_until_exit(tasks, options.stop.clone(), resets, config.pod_cidrs).await
     }
 }
 
@@ -204,13 +202,13 @@ fn dataplane_queries<P: Plane>(context: &Context, reader: KernelReader<P>) -> Da
 /// If the host shuts down, ends the connections that it only forwards.
 async fn run_until_exit(
     mut tasks: Tasks,
-    link: ServerLink,
+    stop: StopHandle,
     resets: Option<Resets>,
     pod_ranges: Vec<IpNet>,
 ) -> Result<(), AgentError> {
     let result = tasks.wait().await;
     tasks.drain(SHUTDOWN_TIMEOUT).await;
-    if let Some(resets) = resets.filter(|_| link.is_shutting_down()) {
+    if let Some(resets) = resets.filter(|_| stop.is_host_shutdown()) {
         resets.end_forwarded(pod_ranges).await;
     }
     Ok(result?)

@@ -41,6 +41,11 @@ impl StopHandle {
         self.request(Request::HostShutdown);
     }
 
+    /// Returns whether the agent stops because its host shuts down, as requested or as systemd has said.
+    pub(crate) fn is_host_shutdown(&self) -> bool {
+        matches!(*self.0.borrow(), Some(Request::HostShutdown))
+    }
+
     fn request(&self, request: Request) {
         self.0.send_modify(|first| *first = first.or(Some(request)));
     }
@@ -58,6 +63,9 @@ async fn hand_over(stop: &StopHandle, bus: &Bus, link: &ServerLink) {
         Some(Request::HostShutdown) => StopReason::HostShutdown,
         _ => ask_systemd(bus).await,
     };
+    if reason == StopReason::HostShutdown {
+        stop.0.send_replace(Some(Request::HostShutdown));
+    }
     let owns_addresses = *link.owns_addresses().borrow();
     let host_shutdown = match reason {
         StopReason::HostShutdown => true,
