@@ -295,10 +295,12 @@ fn check_forwarding(host: &HostFacts) -> Finding {
 fn describe_agent_changes(host: &HostFacts) -> Finding {
     let is_on = |name: &str| host.sysctls.get(name).is_some_and(|value| value == "1");
     let forwarding = "enable forwarding per interface for Service traffic (mode ipvs sets ip_forward=1 if a pod or cluster CIDR is given)";
+    let close_wait = host.sysctls.get("net.netfilter.nf_conntrack_tcp_timeout_close_wait");
+    let close_wait: Option<u32> = close_wait.and_then(|seconds| seconds.parse().ok());
     let changes = [
         (!is_on("net.ipv4.ip_forward")).then_some(forwarding),
         (!is_on("net.netfilter.nf_conntrack_tcp_be_liberal")).then_some("set nf_conntrack_tcp_be_liberal=1"),
-        Some("raise nf_conntrack_tcp_timeout_close_wait to an hour, if it is lower"),
+        close_wait.is_none_or(|seconds| seconds < 3_600).then_some("raise nf_conntrack_tcp_timeout_close_wait to 3600"),
         Some("add a route for the Service range if there is none"),
         Some("add the DNS address 169.254.74.53 to lo, with NAT rules for its port 53"),
         Some("accept translated flows in iptables' INPUT and FORWARD through the chain FAIRLEAD-ACCEPT"),
@@ -597,8 +599,11 @@ mod tests {
             results.iter().find(|finding| finding.topic == topic::HOST_CHANGES).unwrap().details.join("\n")
         };
         assert!(changes(&results).contains("enable forwarding") && changes(&results).contains("be_liberal"));
-        let prepared =
-            findings_with(|host| drop(host.sysctls.insert("net.netfilter.nf_conntrack_tcp_be_liberal", "1".into())));
+        assert!(changes(&results).contains("close_wait"));
+        let prepared = findings_with(|host| {
+            host.sysctls.insert("net.netfilter.nf_conntrack_tcp_be_liberal", "1".into());
+            host.sysctls.insert("net.netfilter.nf_conntrack_tcp_timeout_close_wait", "7200".into());
+        });
         assert_eq!(changes(&prepared).lines().count(), 3, "only the route, DNS and firewall changes remain");
     }
 

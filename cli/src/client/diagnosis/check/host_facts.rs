@@ -27,7 +27,7 @@ const FSYNC_WRITE_BYTES: usize = 4_096;
 const FSYNC_TEST_TIME_LIMIT: Duration = Duration::from_secs(20);
 /// Timeout for an external command.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-const SYSCTLS: [&str; 12] = [
+const SYSCTLS: [&str; 13] = [
     "net.ipv4.ip_forward",
     "net.ipv6.conf.all.forwarding",
     "net.ipv4.conf.all.rp_filter",
@@ -40,6 +40,7 @@ const SYSCTLS: [&str; 12] = [
     "net.netfilter.nf_conntrack_count",
     "net.netfilter.nf_conntrack_tcp_loose",
     "net.netfilter.nf_conntrack_tcp_be_liberal",
+    "net.netfilter.nf_conntrack_tcp_timeout_close_wait",
 ];
 /// A server's default ports, as (flag, port, is TCP).
 const DEFAULT_SERVER_PORTS: [(&str, u16, bool); 6] = [
