@@ -7,12 +7,12 @@ cd "$(dirname "$0")/../.."
 export PROPTEST_RNG_SEED=${PROPTEST_RNG_SEED:-1}
 export RUSTC_WRAPPER=${RUSTC_WRAPPER-$PWD/deploy/build/rustc-wrapper.sh}
 # The unit tests of Jepsen's disk mount a file system, and some of the agent's write rules or conntrack entries. They need root.
-unit='(kind(lib) or kind(bin) or binary(tidy)) and not test(/^(disk|kernel::keeper|kernel::linux::conntrack::socket)::tests::/)'
+unit='(kind(lib) or kind(bin) or binary(tidy)) and not test(/^(disk|kernel::keeper|kernel::linux::conntrack::socket|host::half_closed|services::reset::gate)::tests::/)'
 # Not tests: other tests start these as subprocesses.
 targets=() skip=(--skip subprocess_serves_disk --skip subprocess_appends_until_killed --skip mounts_and_waits) tier="all()"
 case ${1:-} in
   all) shift ;;
-  unit) shift; targets=(--lib --bins --test tidy) skip+=(--skip disk::tests:: --skip kernel::keeper::tests:: --skip conntrack::socket::tests::) tier=$unit ;;
+  unit) shift; targets=(--lib --bins --test tidy) skip+=(--skip disk::tests:: --skip kernel::keeper::tests:: --skip conntrack::socket::tests:: --skip half_closed::tests:: --skip reset::gate::tests::) tier=$unit ;;
   integration) shift; tier="not ($unit)" ;;
 esac
 # Integration tests spend about half of their time waiting, so more of them run at once than there are CPUs.

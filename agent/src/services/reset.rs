@@ -12,13 +12,13 @@ mod addresses;
 mod departure;
 mod gate;
 
-pub(crate) use departure::end_all;
+pub(crate) use departure::{end_all, end_pod_connections};
 
 use crate::host;
 use crate::kernel::catalog::CLOSING_TABLE;
 use crate::kernel::keeper::{self, Inventory};
 use crate::kernel::linux::{
-    FollowUps, OpenConnection, in_namespace, list_admitted, reset_and_wait, reset_connections, spawn_in_namespace,
+    FollowUps, OpenConnection, in_namespace, list_open, reset_and_wait, reset_connections, spawn_in_namespace,
 };
 use crate::plan::closing::{ClosedEndpoints, closed_endpoints_with};
 use crate::plan::flows::{Flow, FlowSelector, Frontend, ReplySource};
@@ -257,9 +257,9 @@ impl Resets {
             let is_cut_off = |connection: &OpenConnection| {
                 let address = connection.flow.destination.ip();
                 let is_withdrawn = withdrawn.contains(&address) && !resets.state.locked().addresses.is_in_use(address);
-                is_withdrawn && connection.is_translated() && !departure::is_in(&local, connection.client)
+                is_withdrawn && connection.is_to_service() && !departure::is_in(&local, connection.client)
             };
-            let connections = list_admitted(&Family::ALL, is_cut_off)?;
+            let connections = list_open(&Family::ALL, is_cut_off)?;
             reset_and_wait(connections, std::time::Instant::now() + WITHDRAWAL_RESET_TIME)
         });
         if let Err(error) = ended.await.flatten() {

@@ -23,9 +23,7 @@ pub mod sysctl;
 pub(crate) mod wire;
 
 pub use crate::kernel::snapshot::ROUTE_PROTOCOL;
-pub(crate) use conntrack::{
-    ConntrackSocket, FollowUps, OpenConnection, list_admitted, reset_and_wait, reset_connections,
-};
+pub(crate) use conntrack::{ConntrackSocket, FollowUps, OpenConnection, list_open, reset_and_wait, reset_connections};
 pub use conntrack::{FlowTuple, lookup_reply_sources};
 pub(crate) use header_rewrites::may_rewrite_headers;
 pub(crate) use iptables::is_legacy_in_use;

@@ -15,6 +15,7 @@ use crate::kernel::network::Network;
 use crate::plan::Family;
 use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::runtime::last_error::LastError;
+use crate::services::reset;
 use fairlead_proto::model::pod_network::CONDITION;
 use fairlead_proto::v1::HostCondition;
 use ipnet::IpNet;
@@ -163,7 +164,11 @@ impl Installer {
     /// The guard goes last, and only as far as nothing needs it.
     fn remove_from_kernel(&mut self, observed: &Observed, encrypted: &[IpNet]) -> Result<(), KernelError> {
         if !self.is_clean {
+            let remote_pods = routed_ranges()?;
+            reset::end_pod_connections(&remote_pods);
             remove_routes()?;
+            // Some clients have reconnected meanwhile.
+            reset::end_pod_connections(&remote_pods);
             self.bridge_table.sync(None)?;
             self.probe_tables.iter_mut().try_for_each(|(_, table)| table.sync(None))?;
             self.is_clean = true;
@@ -323,7 +328,7 @@ pub(crate) fn remove_routes() -> Result<(), KernelError> {
 ///
 /// # Errors
 /// The routes cannot be read.
-pub(crate) fn routed_ranges() -> Result<Vec<ipnet::IpNet>, KernelError> {
+pub(crate) fn routed_ranges() -> Result<Vec<IpNet>, KernelError> {
     let ranges = Routing::open().and_then(|mut routing| routing.routed_ranges());
     ranges.map_err(|source| KernelError::Netlink { what: "reading the pod network's routes".to_owned(), source })
 }

@@ -20,6 +20,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 
 /// Higher than the default of either family, so that a route of the administrator's wins and is never replaced.
 const METRIC: u32 = 7_472;
+/// The routing table in which the kernel lists the host's own addresses.
+const LOCAL_TABLE: u32 = 255;
 const VXLAN_ID: u32 = 74;
 
 /// Changes the network namespace of the thread that opened it. Every method blocks.
@@ -84,7 +86,7 @@ impl Routing {
     /// and the first error is returned. `tunnel` is the index of the tunnel device.
     pub fn sync_routes(&mut self, plan: &Plan, tunnel: u32) -> io::Result<()> {
         let mut results = vec![self.sync_addresses(plan, tunnel), policy_routing::sync(&plan.cluster_cidrs)];
-        results.push(self.remove_lowest_broadcast(plan));
+        results.push(self.remove_lowest_address_routes(plan));
         if plan.tunnel != Tunnel::WireGuard {
             results.push(self.sync_vxlan_tables(plan, tunnel));
         }
@@ -142,11 +144,14 @@ impl Routing {
         Ok(())
     }
 
-    /// Before Linux 5.14, the lowest address of the bridge's subnet is a broadcast address. It is the tunnel's too, and the
-    /// older of the two routes would decide.
-    fn remove_lowest_broadcast(&mut self, plan: &Plan) -> io::Result<()> {
-        let filter = RouteFilter { kind: Some(RouteType::Broadcast), ..RouteFilter::default() };
-        for route in self.socket.routes(&filter)? {
+    /// The lowest address of the bridge's subnet is an anycast address in IPv6, and before Linux 5.14 a broadcast address
+    /// in IPv4. It is the tunnel's too, and the older of the two routes would decide. TCP sends no reset from such an
+    /// address, for example.
+    fn remove_lowest_address_routes(&mut self, plan: &Plan) -> io::Result<()> {
+        let broadcast = RouteFilter { kind: Some(RouteType::Broadcast), ..RouteFilter::default() };
+        let anycast =
+            RouteFilter { kind: Some(RouteType::Anycast), table: Some(LOCAL_TABLE), ..RouteFilter::default() };
+        for route in [self.socket.routes(&broadcast)?, self.socket.routes(&anycast)?].concat() {
             if plan.cidrs.iter().any(|own| route.destination == IpNet::from(own.network())) {
                 self.socket.delete(&requests::delete_route(&route))?;
             }

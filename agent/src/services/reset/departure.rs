@@ -5,9 +5,8 @@
 
 use super::gate::Gate;
 use crate::kernel::keeper::Inventory;
-use crate::kernel::linux::{OpenConnection, list_admitted, reset_and_wait};
+use crate::kernel::linux::{OpenConnection, list_open, reset_and_wait};
 use crate::plan::Family;
-use crate::plan::host::DNS_ADDRESS;
 use ipnet::IpNet;
 use std::io;
 use std::net::SocketAddr;
@@ -30,19 +29,20 @@ pub(super) fn is_in(networks: &[IpNet], address: SocketAddr) -> bool {
     networks.iter().any(|network| network.contains(&address.ip()))
 }
 
+fn has_end_in(networks: &[IpNet], connection: &OpenConnection) -> bool {
+    is_in(networks, connection.client) || is_in(networks, connection.flow.answered_from)
+}
+
 /// Ends the Service connections whose client and endpoint are both outside the `local` networks, because the host shuts
 /// down. The others end with the programs of this host, which close them.
 pub(super) fn end_forwarded(local: &[IpNet], inventory: &Inventory) {
-    let is_forwarded = |connection: &OpenConnection| {
-        let has_local_end = is_in(local, connection.client) || is_in(local, connection.flow.answered_from);
-        connection.is_translated() && !has_local_end
-    };
+    let is_forwarded = |connection: &OpenConnection| connection.is_to_service() && !has_end_in(local, connection);
     std::thread::sleep(SETTLING_TIME);
     close(&Gate { families: &Family::ALL, local: Some(local) }, inventory);
     let end = || {
         let grace_ends = Instant::now() + GRACE_PERIOD;
         loop {
-            let open = list_admitted(&Family::ALL, is_forwarded)?;
+            let open = list_open(&Family::ALL, is_forwarded)?;
             if open.is_empty() || Instant::now() >= grace_ends {
                 return reset(open, SHUTDOWN_RESET_TIME);
             }
@@ -55,13 +55,8 @@ pub(super) fn end_forwarded(local: &[IpNet], inventory: &Inventory) {
 /// Ends all connections to Services in `families`, and those of the `remote_pods`, because their rules and routes are
 /// about to be removed. Returns whether there were any. If not, it changes nothing.
 pub(crate) fn end_all(families: &[Family], remote_pods: &[IpNet], inventory: &Inventory) -> bool {
-    let is_ending = |connection: &OpenConnection| {
-        let ends = [connection.client, connection.flow.answered_from];
-        // Node-local DNS has rules of its own, and closes its connections itself.
-        let is_to_service = connection.is_translated() && connection.flow.destination.ip() != DNS_ADDRESS;
-        is_to_service || ends.into_iter().any(|end| is_in(remote_pods, end))
-    };
-    match list_admitted(families, is_ending) {
+    let is_ending = |connection: &OpenConnection| connection.is_to_service() || has_end_in(remote_pods, connection);
+    match list_open(families, is_ending) {
         Ok(open) if !open.is_empty() => {}
         Ok(_) => return false,
         Err(error) => {
@@ -70,8 +65,18 @@ pub(crate) fn end_all(families: &[Family], remote_pods: &[IpNet], inventory: &In
         }
     }
     close(&Gate { families, local: None }, inventory);
-    log_failure(list_admitted(families, is_ending).and_then(|open| reset(open, REMOVAL_RESET_TIME)));
+    log_failure(list_open(families, is_ending).and_then(|open| reset(open, REMOVAL_RESET_TIME)));
     true
+}
+
+/// Ends the connections from and to the `remote_pods`, which this host can no longer reach. It needs no [`Gate`], because
+/// it also works once their routes are gone.
+pub(crate) fn end_pod_connections(remote_pods: &[IpNet]) {
+    if remote_pods.is_empty() {
+        return;
+    }
+    let open = list_open(&Family::ALL, |connection| has_end_in(remote_pods, connection));
+    log_failure(open.and_then(|open| reset(open, REMOVAL_RESET_TIME)));
 }
 
 fn close(gate: &Gate<'_>, inventory: &Inventory) {

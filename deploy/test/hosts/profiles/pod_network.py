@@ -5,6 +5,7 @@ import ipaddress
 import json
 import os
 import re
+import select
 import socket
 import time
 
@@ -70,6 +71,22 @@ def start(case, make_engine, *flags, firewall=None, forwarding=True):
 def leftovers(case):
     listing = case.n1.shell("ip -o link; ip route show proto 175; nft list tables").stdout
     return [line for line in listing.splitlines() if any(f"fairlead-{end}" in line for end in ("vxlan", "wg", "pods"))]
+
+
+def connect_readers(pods):
+    """Returns idle connections between the pods of two nodes, and from a node to the other's pod."""
+    web, far = pods.hosts["web"], pods.hosts["far"]
+    readers = []
+    for client, server in ((web, far), (far, web), (pods.case.n1, far)):
+        for family, address in server.ip.items():
+            readers.append(client.socket(family, socket.SOCK_STREAM))
+            readers[-1].connect((address, CONTAINER_PORT))
+    return readers
+
+
+def still_waiting(readers):
+    ended, _, _ = select.select(readers, [], [], 0)
+    return [str(reader) for reader in readers if reader not in ended]
 
 
 def balanced_paths(pods):
@@ -186,13 +203,22 @@ def restarts(case):
     case.eventually("check finds its strict rp_filter", lambda: missing("default/web", case.report("check")))
     pods.replace_containers(lambda: pods.engine.cli("network", "rm", "backend"))
 
+    readers = connect_readers(pods)
     case.cluster.cli("network", "disable")
+    case.eventually("disabling resets the clients that only read", lambda: still_waiting(readers))
     case.eventually("disabling leaves only the guard", lambda: set(leftovers(case)) ^ {"table inet fairlead-pods"})
     case.expect_traffic("a network that is left", flows("a stranger", case.lan, pods.hosts["web"].ip, CONTAINER_PORT))
     has_warned = "not ready on every node" in case.cluster.cli("network", "enable").output
     status = case.cluster.cli("network", "status", check=False)
     case.expect("enable waits for the nodes, or warns", [] if has_warned or status.returncode == 0 else [status.output])
     pods.expect_working("enabled again")
+
+    readers = connect_readers(pods)
+    case.agents[case.n1].stop()
+    case.agents[case.n1].cleanup()
+    case.eventually("a cleanup resets them too", lambda: still_waiting(readers))
+    case.agents[case.n1].start()
+    pods.expect_working("after a cleanup and a start")
 
     case.cluster.program_a_change()
     case.agents[case.n1].stop()

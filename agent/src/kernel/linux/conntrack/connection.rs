@@ -4,6 +4,7 @@ use super::filter::Filter;
 use super::table::{Entry, Table};
 use crate::plan::Family;
 use crate::plan::flows::Flow;
+use crate::plan::host::DNS_ADDRESS;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::SocketAddr;
@@ -18,35 +19,48 @@ pub(crate) struct OpenConnection {
     pub(super) reply_destination: SocketAddr,
     /// The ID of the conntrack entry.
     pub(super) id: [u8; 4],
+    /// Whether Fairlead's rules have marked it.
+    is_admitted: bool,
 }
 
 impl OpenConnection {
     pub(super) fn new(entry: &Entry<'_>) -> Self {
         let id = entry.id.try_into().unwrap_or_default();
-        Self { client: entry.source, flow: entry.flow, reply_destination: entry.reply_destination, id }
+        Self {
+            client: entry.source,
+            flow: entry.flow,
+            reply_destination: entry.reply_destination,
+            id,
+            is_admitted: entry.is_admitted,
+        }
     }
 
     pub(super) fn family(&self) -> Family {
         Family::from_ip(self.client.ip())
     }
 
-    /// Returns whether its destination was translated, which is so for a Service but not for a pod's own address.
-    pub(crate) fn is_translated(&self) -> bool {
+    /// Returns whether Fairlead has chosen its endpoint. It also marks the connections to a pod's own address.
+    pub(crate) fn is_to_service(&self) -> bool {
+        // Node-local DNS has rules of its own, and closes its connections itself.
+        self.is_admitted && self.is_translated() && self.flow.destination.ip() != DNS_ADDRESS
+    }
+
+    fn is_translated(&self) -> bool {
         self.flow.answered_from != self.flow.destination
     }
 }
 
-/// Returns the connections that Fairlead's rules have admitted, and for which `is_selected` returns `true`.
+/// Returns the connections for which `is_selected` returns `true`.
 ///
 /// # Errors
 /// The conntrack table cannot be read.
-pub(crate) fn list_admitted(
+pub(crate) fn list_open(
     families: &[Family],
     is_selected: impl Fn(&OpenConnection) -> bool,
 ) -> io::Result<Vec<OpenConnection>> {
     let mut connections = Vec::new();
     for family in families {
-        let is_listed = |entry: &Entry<'_>| entry.is_admitted && is_selected(&OpenConnection::new(entry));
+        let is_listed = |entry: &Entry<'_>| is_selected(&OpenConnection::new(entry));
         connections.extend(list(*family, Filter::tcp(), is_listed)?);
     }
     Ok(connections)

@@ -20,7 +20,7 @@ use crate::kernel::linux::namespace::in_namespace;
 use crate::plan::Family;
 use crate::plan::flows::{Flow, FlowSelector, Frontend, ReplySource};
 use crate::plan::service::Protocol;
-pub(crate) use connection::{OpenConnection, list_admitted, list_translated_to};
+pub(crate) use connection::{OpenConnection, list_open, list_translated_to};
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::lock::ignore_poison;
 use filter::Filter;
