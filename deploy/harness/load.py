@@ -4,6 +4,7 @@ import collections
 import errno
 import itertools
 import json
+import select
 import socket
 import sys
 import threading
@@ -159,6 +160,11 @@ class Connection:
                 return
             self._socket.close()
         raise Failure(f"no connection from {host.name} to {address} reached {backend}")
+
+    def has_ended(self) -> bool:
+        """Returns whether a client that only reads would know that the connection is over. Sends nothing."""
+        readable, _, _ = select.select([self._socket], [], [], 0)
+        return bool(readable)
 
     def problems(self) -> list[str]:
         # After an outage, retransmissions are far apart.

@@ -18,8 +18,9 @@ CANDIDATES = 40
 
 FAULTS = [(group, variant) for group, (_, variants) in model.KINDS.items() for variant in variants]
 DISTURBANCES = [("disturbance", variant) for variant in (*model.DISTURBANCES, "starvation", "congestion")]
+MAINTENANCE = [("maintenance", "drained")]
 DIMENSIONS = {
-    "event": tuple(dict.fromkeys(FAULTS + DISTURBANCES)),
+    "event": tuple(dict.fromkeys(FAULTS + DISTURBANCES + MAINTENANCE)),
     "mode": model.MODES,
     "pool": ("Layer2", "BGP", "cloud"),
     "hosts": (2, 3),
@@ -88,13 +89,18 @@ class Row:
         """Whether the survivor still has a server."""
         return self.fault.group != "servers" and not (self.loses_host and self.hosts == 2)
 
+    def may_be_refused(self, is_outside):
+        """Whether a client of the Service with the features may see a refusal, as no endpoint that it may use accepts."""
+        kills_backend = any(program == "backend" for _, program in self.fault.processes())
+        return bool(self.exception(is_outside)) or (self.single and kills_backend)
+
     def exception(self, is_outside):
         """Returns why a client may fail for as long as the event lasts although it reaches the plain Service, or None.
 
         docs/failover.md has the same list.
         """
         fault = self.fault
-        if fault.transient or fault.group == "servers" or fault.variant == "echo":
+        if fault.transient or fault.group in ("servers", "maintenance") or fault.variant == "echo":
             return None
         is_limited = fault.variant in ("overload", "rate-limit", "allow-list")
         if fault.group == "disturbance" and not is_limited:

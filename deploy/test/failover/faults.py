@@ -11,6 +11,7 @@ from deploy.harness.objects import SERVICE_PORT
 from deploy.test.failover.model import LAN, TRANSIENT_SECONDS
 
 DISCARD_PORT = 9
+DRAIN_GRACE_SECONDS = 2
 # Python has no name for it.
 SO_SNDBUFFORCE = 32
 
@@ -29,6 +30,8 @@ class Injector:
         node = self._nodes[fault.hosts[0]]
         if fault.group == "disturbance":
             self._disturb(fault)
+        elif fault.group == "maintenance":
+            self._drain(node)
         elif fault.group == "host":
             for network in sorted({LAN, self._plan.network}):
                 self._link_down(_port(node.name, network))
@@ -44,6 +47,11 @@ class Injector:
 
     def heal(self):
         self._undo.close()
+
+    def _drain(self, node):
+        """The grace period is short, so that the node's pods are deleted while the event lasts."""
+        self._lab.cluster.cli("drain", "node", node.name, f"--grace={DRAIN_GRACE_SECONDS}s")
+        self._undo.callback(self._lab.cluster.cli, "drain", "node", node.name, "--undo")
 
     def _disturb(self, fault):
         for node in (self._nodes[name] for name in fault.hosts):

@@ -3,6 +3,8 @@
 A client behind the gateway uses both addresses, and a node that the event spares uses both ClusterIPs. The rules:
 
 - A client that the plain Service serves is served by the other too, unless the row has an exception.
+- No `connect()` is refused while a ready endpoint accepts, with the same exceptions.
+- A client that only reads does not wait on a connection that has ended.
 - A harmless event cuts no connection, and changes neither a single active endpoint nor the route of a cloud address.
 - A client with affinity leaves only the endpoint that the event hits.
 - `check` and `top` do not show a working Service while its clients fail, nor a failing one once they are served.
@@ -13,7 +15,7 @@ import json
 import time
 
 from deploy.harness.case import catching, differs
-from deploy.harness.load import BusyConnections, Sampler
+from deploy.harness.load import BusyConnections, Connection, Sampler
 from deploy.harness.objects import SERVICE_PORT, policy_manifest, write_workload
 from deploy.harness.system import Failure, poll
 from deploy.test.failover import model, routing
@@ -34,6 +36,8 @@ DEAD_SECONDS = 7
 # The gateway's own detection outlasts a pause, like Fairlead's.
 BFD_MULTIPLIER = 50
 TOP_WINDOW_SECONDS = 3
+# For each client and Service.
+READERS = 3
 
 
 class FeatureTrial(Trial):
@@ -42,6 +46,7 @@ class FeatureTrial(Trial):
         injector = self._set_up()
         is_harmless = row.fault.harmless or row.fault.group == "disturbance"
         held = self._hold() if is_harmless and row.protocol == "TCP" else []
+        readers = self._start_readers()
         first = {client: self._latest_backends(client) for client in CLIENTS}
         started = time.monotonic()
         injector.inject(row.fault)
@@ -65,6 +70,8 @@ class FeatureTrial(Trial):
         cut = [problem for connections in held for problem in connections.stop()]
         if is_harmless and not loses_agent:
             self._check_harmless(cut, started)
+        self._check_refusals(started)
+        self._check_readers(readers)
         if row.priorities and not row.single:
             self._check_failback()
         self._eventually("afterwards, check exits with 0", self._check_problems)
@@ -74,6 +81,7 @@ class FeatureTrial(Trial):
 
     def _set_up(self):
         lab, row = self.lab, self.plan
+        self.targets = {}
         self.hosts[OUTSIDE] = routing.add_remote_client(lab)
         self.address = (LAN if row.pool == "Layer2" else routing.POOL)[201][row.family]
         if row.pool == "BGP":
@@ -123,6 +131,7 @@ class FeatureTrial(Trial):
         )
         service = self.lab.get(name)["spec"]
         for client, target in ((OUTSIDE, address), (SURVIVOR, service["clusterIP"])):
+            self.targets[client, name] = target
             self.samplers[f"{client}-{name}"] = Sampler(self.hosts[client], target, SERVICE_PORT, protocol)
         return service
 
@@ -137,7 +146,39 @@ class FeatureTrial(Trial):
         targets = ((OUTSIDE, self.address), (SURVIVOR, self.cluster_ip))
         return [BusyConnections(self.hosts[client], target, SERVICE_PORT, 3, rate=1) for client, target in targets]
 
+    def _tcp_services(self):
+        return (PLAIN, FEATURED) if self.plan.protocol == "TCP" else (PLAIN,)
+
+    def _start_readers(self):
+        """Returns {name: connection}. Each has made one request, and then only waits."""
+        return {
+            f"{client}-{name} {number}": Connection(self.hosts[client], self.targets[client, name], SERVICE_PORT)
+            for client in CLIENTS
+            for name in self._tcp_services()
+            for number in range(READERS)
+        }
+
     # Rules
+
+    def _check_refusals(self, started):
+        if self.lab.case.in_vm:
+            self.notes.append("refusals are not checked: retries need nftables, which this kernel lacks")
+            return
+        for client in CLIENTS:
+            for name in self._tcp_services():
+                if name == FEATURED and self.plan.may_be_refused(is_outside=client == OUTSIDE):
+                    continue
+                attempts = self.samplers[f"{client}-{name}"].attempts(started)
+                times = [f"after {it.started - started:.2f} s" for it in attempts if it.error == "ECONNREFUSED"]
+                self._expect(f"no connect() of {client} to {name} is refused", times)
+
+    def _check_readers(self, readers):
+        """A reader that has not been told of an end must still be connected."""
+        # A backend that died while its host was cut off has not been able to say so.
+        is_mute = self.plan.fault.variant == "crashed"
+        for name, reader in readers.items():
+            if not reader.has_ended() and not (is_mute and reader.backend == VICTIM):
+                self._expect(f"{name} does not wait on a connection that has ended", reader.problems())
 
     def _compare(self, client, started):
         plain, featured = (f"{client}-{name}" for name in (PLAIN, FEATURED))
