@@ -6,18 +6,12 @@
 
 use crate::NodeFacts;
 use crate::hash::fnv;
-use crate::planned_port::PlannedPort;
-use crate::service::{Backend, PortPlan};
+use crate::service::{Backend, PlannedPort};
 use fairlead_proto::view::EndpointList;
 use std::net::SocketAddr;
 
 /// With more endpoints, the 256 buckets would be shared too unevenly.
 const MAX_ENDPOINTS: usize = 16;
-
-/// Returns whether a port needs a common first choice. The client of a ClusterIP always uses the same node.
-pub(crate) fn is_needed(plan: &PortPlan) -> bool {
-    plan.affinity_seconds.is_some() && plan.is_external() && plan.scheduler.is_none()
-}
 
 /// Returns the endpoint of each bucket, in the order of their numbers from 0 to 255. Returns `None` if the port needs no
 /// common first choice, or has too many `backends`.
@@ -27,7 +21,7 @@ pub(crate) fn buckets(
     endpoints: &EndpointList,
     facts: &NodeFacts,
 ) -> Option<Vec<SocketAddr>> {
-    if !port.shares_first_choice || backends.len() > MAX_ENDPOINTS {
+    if !port.plan.needs_first_choice() || backends.len() > MAX_ENDPOINTS {
         return None;
     }
     // Other nodes know a container of this host by its published port.

@@ -2,4 +2,5 @@
 
 pub use crate::eligibility::{Scope, chosen_endpoints};
 pub use crate::endpoint_state::{Disguise, EndpointState, Rank};
-pub use crate::retry::{FrontendPatience, Patience, unusual_patience};
+pub use crate::patience::Patience;
+pub use crate::retry::{FrontendPatience, unusual_patience};

@@ -27,8 +27,8 @@ pub mod ipvs;
 pub mod nftables;
 #[path = "../../packet_path.rs"]
 mod packet_path;
+mod patience;
 pub mod plane;
-mod planned_port;
 mod protocol;
 pub mod published;
 pub mod release;

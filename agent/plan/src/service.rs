@@ -4,7 +4,7 @@
 
 use crate::eligibility::{Eligibility, Tier, select};
 use crate::endpoint_state::Rank;
-use crate::planned_port::PlannedPort;
+use crate::patience::Patience;
 pub use crate::protocol::Protocol;
 use crate::{Family, NodeFacts};
 use fairlead_proto::model::annotations::{self, Scheduler};
@@ -92,6 +92,22 @@ impl PortPlan {
     pub fn external_backends(&self) -> &[Backend] {
         if self.external_local { &self.local } else { &self.cluster }
     }
+
+    /// Returns whether all nodes must choose the same endpoint for a new client. The client of a ClusterIP always uses
+    /// the same node.
+    pub(crate) fn needs_first_choice(&self) -> bool {
+        self.affinity_seconds.is_some() && self.is_external() && self.scheduler.is_none()
+    }
+}
+
+/// The plan for one Service port as the planners see it. Unlike the released [`PortPlan`], it can get new fields.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct PlannedPort {
+    /// The part that earlier releases exported, and that the compiled rules carry.
+    pub plan: PortPlan,
+    pub family: Family,
+    /// How long the port's refusals are hidden from its clients.
+    pub patience: Patience,
 }
 
 /// Returns whether `service` has more than [`MAX_SMALL_SERVICE_ENDPOINTS`] endpoints.
@@ -168,7 +184,7 @@ pub(crate) fn plan_frontends<'a>(
             kept: Vec::new(),
             has_endpoints: false,
         };
-        ports.push((port, PlannedPort::new(plan, item, family)));
+        ports.push((port, PlannedPort { plan, family, patience: Patience::of(item) }));
     }
     ports
 }

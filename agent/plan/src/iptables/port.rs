@@ -5,8 +5,7 @@
 use crate::iptables::extra_match::ExtraMatch;
 use crate::iptables::rule::{MASQUERADE_MARK, NetMatch, Recent, Rule, Target, scaled_probability};
 use crate::iptables::{FamilyRules, SharedChain};
-use crate::planned_port::PlannedPort;
-use crate::service::{Backend, Protocol};
+use crate::service::{Backend, PlannedPort, Protocol};
 use crate::{NodeFacts, first_choice};
 use fairlead_proto::view::EndpointList;
 use ipnet::IpNet;

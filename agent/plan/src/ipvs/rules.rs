@@ -3,8 +3,7 @@
 use crate::ipvs::server::{VirtualServer, VirtualServerId, encode_mark};
 use crate::ipvs::set::{Element, Set};
 use crate::ipvs::shared_resources::MarkAllocator;
-use crate::planned_port::PlannedPort;
-use crate::service::{PortPlan, Protocol, plan_service};
+use crate::service::{PlannedPort, PortPlan, Protocol, plan_service};
 use crate::{Family, NodeFacts};
 use fairlead_proto::view::ServiceView;
 use ipnet::IpNet;

@@ -3,9 +3,9 @@
 //! Invariant: Fairlead's packet marks lie in [`MARKS`], never have the masquerade bit set, and fit in the 31 bits that
 //! `ipvsadm` accepts.
 
+use crate::Family;
 use crate::iptables::rule::MASQUERADE_MARK;
 use crate::service::{Backend, PortPlan, Protocol};
-use crate::{Family, first_choice};
 use fairlead_proto::model::annotations::Scheduler;
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -144,7 +144,7 @@ impl VirtualServer {
 
 fn scheduler_config(plan: &PortPlan, active: &[Backend]) -> SchedulerConfig {
     let equal_weights = active.iter().all(|backend| backend.weight == 1);
-    let default = if first_choice::is_needed(plan) { Scheduler::Maglev } else { Scheduler::RoundRobin };
+    let default = if plan.needs_first_choice() { Scheduler::Maglev } else { Scheduler::RoundRobin };
     let scheduler = match plan.scheduler.unwrap_or(default) {
         Scheduler::RoundRobin if !equal_weights => Scheduler::WeightedRoundRobin,
         Scheduler::LeastConnection if !equal_weights => Scheduler::WeightedLeastConnection,

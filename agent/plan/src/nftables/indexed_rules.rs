@@ -10,8 +10,9 @@ use crate::nftables::excerpt::Excerpt;
 use crate::nftables::pool::Pool;
 use crate::nftables::rules::{PartialPool, PoolIdAllocator, Port, Rules, is_maglev, keeps_pools};
 use crate::nftables::slot_table::SlotTable;
-use crate::planned_port::PlannedPort;
-use crate::service::{Backend, PortPlan, Protocol, is_large, plan_frontends, policy_tiers, weight_divisor};
+use crate::service::{
+    Backend, PlannedPort, PortPlan, Protocol, is_large, plan_frontends, policy_tiers, weight_divisor,
+};
 use crate::service_index::{Backends, ServiceIndex};
 use crate::{Family, NodeFacts};
 use fairlead_proto::view::{PersistentMap, PersistentSet, ServiceView};

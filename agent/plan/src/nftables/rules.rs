@@ -7,8 +7,7 @@ use crate::nftables::detour;
 pub use crate::nftables::packed_rules::PackedRules;
 use crate::nftables::pool::{Pool, maglev_table, reassign_slots, weighted_slots};
 use crate::nftables::set::{Bytes, CLASS_SHIFT, POOL_MASK, Set};
-use crate::planned_port::PlannedPort;
-use crate::service::{Backend, PortPlan, is_large, plan_service};
+use crate::service::{Backend, PlannedPort, PortPlan, is_large, plan_service};
 use crate::{Family, NodeFacts, first_choice};
 use fairlead_proto::model::annotations::Scheduler;
 use fairlead_proto::view::ServiceView;
@@ -183,7 +182,7 @@ impl Port {
         let plan = &planned.plan;
         let old = before.iter().find(|port| keeps_pools(&port.plan, plan));
         // A large Service's table would have to be computed again for each change of an endpoint.
-        let hashes_clients = is_maglev(plan) || (planned.shares_first_choice && !is_large(view));
+        let hashes_clients = is_maglev(plan) || (plan.needs_first_choice() && !is_large(view));
         let mut pool = |old: Option<&Pool>, endpoints: &[Backend]| {
             if endpoints.is_empty() {
                 return None;
