@@ -152,9 +152,10 @@ pub(crate) mod marks {
     pub(crate) const WATCHED_MARK: u32 = 0x0200_0000;
     /// The bit of the conntrack mark that says that one endpoint has refused the connection.
     pub(crate) const FIRST_RETRY_MARK: u32 = 0x0100_0000;
-    /// The bit of the conntrack mark that says that a retry was refused too.
-    pub(crate) const LATER_RETRY_MARK: u32 = 0x1000_0000;
-    pub(crate) const RETRY_MARKS: u32 = FIRST_RETRY_MARK | LATER_RETRY_MARK;
+    /// The bit of the conntrack mark that says that the first retry was refused too.
+    pub(crate) const SECOND_RETRY_MARK: u32 = 0x1000_0000;
+    /// Any later retry has both.
+    pub(crate) const RETRY_MARKS: u32 = FIRST_RETRY_MARK | SECOND_RETRY_MARK;
     /// The conntrack mark by which the output hook recognizes the reset for a dry probe. That reset is no refusal.
     pub(crate) const ANSWERED_MARK: u32 = 0xfa11_0000 | ADMITTED_FLOW_MARK | COUNTED_MARK;
 

@@ -4,6 +4,7 @@
 //!
 //! A TCP connection that its endpoint has refused comes back with a retry mark. Its first slot was drawn by a hash of its
 //! SYN, so the retry can compute that slot again and take the one after it, or its [detour](super::detour).
+//! The second retry goes one slot further, and later ones draw at random.
 
 use crate::Family;
 use crate::host::ADMITTED_FLOW_MARK;
@@ -11,7 +12,7 @@ use crate::nftables::class::Class;
 use crate::nftables::detour::FIRST_DETOUR;
 use crate::nftables::set::{Set, family_name};
 use crate::nftables::structure::{affinity_key, affinity_map_names};
-use crate::packet_path::marks::{FIRST_RETRY_MARK, LATER_RETRY_MARK, RETRY_MARKS};
+use crate::packet_path::marks::{FIRST_RETRY_MARK, RETRY_MARKS, SECOND_RETRY_MARK};
 use crate::service::Protocol;
 
 /// The seed of the hashes. It is the same on every node, so with Maglev a client reaches the same endpoint through any.
@@ -64,15 +65,20 @@ impl Picker {
             // The first slot follows the last.
             self.to_slot_zero(),
         ];
+        // The remembered endpoint need not be in the hash's slot, so the first retry may have met it again.
+        let second_retry = if has_affinity { vec![self.to_slot(&hash)] } else { self.to_second_slot_after(&hash) };
 
         let mut rules: Vec<String> = first_attempt.iter().map(|rule| only_with_mark(0, rule)).collect();
         rules.extend(first_retry.iter().map(|rule| only_with_mark(FIRST_RETRY_MARK, rule)));
-        if has_affinity {
-            // The remembered endpoint need not be in the hash's slot, so the first retry may have met it again.
-            rules.push(only_with_mark(LATER_RETRY_MARK, &self.to_slot(&hash)));
-        }
+        rules.extend(second_retry.iter().map(|rule| only_with_mark(SECOND_RETRY_MARK, rule)));
         rules.extend(self.to_random_slot());
         rules
+    }
+
+    fn to_second_slot_after(&self, hash: &str) -> Vec<String> {
+        let is_last_slot = format!("{hash} == {}", self.class.slots - 1);
+        let to_slot_one = self.to_slot(&format!("{} offset 1", random(1)));
+        vec![self.to_slot(&format!("{hash} offset 2")), format!("{is_last_slot} {to_slot_one}"), self.to_slot_zero()]
     }
 
     /// Returns `None` without session affinity.

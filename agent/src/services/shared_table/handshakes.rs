@@ -19,6 +19,7 @@
 use crate::failover_timers::ejection::UNANSWERED_TIMEOUT;
 use crate::kernel::keeper::{Set, Table, TableChain, match_service_flow};
 use crate::packet_path::headers::PROBE_WINDOW;
+use crate::packet_path::marks::RETRY_MARKS;
 use crate::plan::Family;
 use crate::plan::nftables::set::address_type;
 use crate::plan::nftables::set::family_name;
@@ -68,8 +69,8 @@ pub(super) fn select_forwarded() -> String {
 /// The rules that other features have for a SYN-ACK.
 #[derive(Default)]
 pub(super) struct AnswerRules {
-    /// Runs for each answer that reaches its client.
-    pub record: Option<String>,
+    /// Run for each answer that reaches its client.
+    pub record: Vec<String>,
     /// Runs for an answer that is forwarded, which the counters do not see otherwise.
     pub count_forwarded: Option<String>,
 }
@@ -86,9 +87,12 @@ pub(super) fn add_to(table: &mut Table, family: Family, is_ipvs: bool, answer_ru
 
     // Conntrack knows the endpoint in both directions, whether or not the packet has been translated yet.
     let endpoint = format!("ct reply {} saddr . ct reply proto-src", family_name(family));
+    // A SYN that follows a hidden refusal is no further client. It would pay for probes, and with those an endpoint's
+    // firewall would exceed its rate of ICMP errors, and fall silent.
+    let is_no_retry = format!("meta l4proto tcp ct mark & {RETRY_MARKS:#x} == 0");
     let record_syn = vec![
-        format!("meta l4proto tcp {endpoint} @retried update @retried {{ {endpoint} }}"),
-        format!("meta l4proto tcp {endpoint} @unanswered update @retried {{ {endpoint} }}"),
+        format!("{is_no_retry} {endpoint} @retried update @retried {{ {endpoint} }}"),
+        format!("{is_no_retry} {endpoint} @unanswered update @retried {{ {endpoint} }}"),
         format!("meta l4proto tcp add @unanswered {{ {endpoint} }}"),
     ];
     let mut record_answer = vec![

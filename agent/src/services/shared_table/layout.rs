@@ -66,7 +66,7 @@ impl Layout {
             }
             // These come before the count of replies, because a hidden refusal is no failure.
             opening.extend(Retries::select());
-            answer_rules.record = Some(retries.record_answer());
+            answer_rules.record = retries.record_answer();
             retries.add_to(&mut table, counting.as_ref().map(|counting| counting.count_retry.clone()));
         }
         if let Some(counting) = counting {

@@ -15,7 +15,7 @@
 
 use super::handshakes::USED;
 use crate::kernel::keeper::{Set, Table, TableChain, match_bits};
-use crate::packet_path::marks::{ADMITTED_FLOW_MARK, COUNTED_MARK, FIRST_RETRY_MARK, LATER_RETRY_MARK, RETRY_MARKS};
+use crate::packet_path::marks::{ADMITTED_FLOW_MARK, COUNTED_MARK, FIRST_RETRY_MARK, RETRY_MARKS, SECOND_RETRY_MARK};
 use crate::packet_path::stages;
 use crate::plan::Family;
 use crate::plan::flows::Frontend;
@@ -42,6 +42,10 @@ const MAX_HIDDEN: u32 = 10;
 const MAX_HIDDEN_REJECTIONS: u32 = 3;
 /// The size of each set. With this size, a set starts small and grows as needed.
 const MAX_ELEMENTS: u32 = 1 << 16;
+/// The sets of the connections whose refusals have been hidden, with the counts for their limits.
+const HIDDEN_SETS: [&str; 2] = ["hidden-refusals", "hidden-rejections"];
+/// The sets of the connections that have been refused at least once, twice and three times.
+const RETRY_SETS: [&str; 3] = ["retries", "second-retries", "later-retries"];
 
 /// The TCP frontends of one family that do not have the usual patience.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -84,9 +88,12 @@ impl Retries<'_> {
         not_clients(self.family).map(|matches| format!("{is_first} {matches} {mark}"))
     }
 
-    /// Returns the rule for a SYN-ACK.
-    pub fn record_answer(&self) -> String {
-        format!("meta l4proto tcp delete @refusing {{ {} }}", self.frontend())
+    /// Returns the rules for a SYN-ACK.
+    pub fn record_answer(&self) -> Vec<String> {
+        vec![
+            format!("meta l4proto tcp delete @refusing {{ {} }}", self.frontend()),
+            format!("meta l4proto tcp {} @hidden-refusals jump forget-retries", self.connection()),
+        ]
     }
 
     /// Adds the sets and chains. `count_retry` is the counters' rule for a hidden refusal.
@@ -99,6 +106,7 @@ impl Retries<'_> {
             TableChain::regular("begin-patience", self.begin_patience_rules()),
             TableChain::regular("limit-retries", self.limit_rules()),
             TableChain::regular("hide-refusal", self.hide_rules(count_retry)),
+            TableChain::regular("forget-retries", self.forget_rules()),
         ]);
         if self.marks_retries {
             self.add_retry_marks(table);
@@ -114,9 +122,8 @@ impl Retries<'_> {
             timed_set("refusing", &frontend, REFUSING_TIMEOUT),
             timed_set("patient", &frontend, PATIENCE),
             timed_set("refused-recently", &frontend, RECENT_TIMEOUT),
-            timed_set("hidden-refusals", &self.connection_type(), HIDDEN_TIMEOUT),
-            timed_set("hidden-rejections", &self.connection_type(), HIDDEN_TIMEOUT),
         ]);
+        table.sets.extend(HIDDEN_SETS.map(|name| timed_set(name, &self.connection_type(), HIDDEN_TIMEOUT)));
         table.sets.extend(self.frontend_sets("no-retries", &self.scope.without_retries));
         table.sets.push(self.address_set("movable", &self.scope.movable));
         for (seconds, frontends) in &self.scope.waiting {
@@ -219,7 +226,9 @@ impl Retries<'_> {
         let mut rules = Vec::from_iter(count_retry);
         if self.marks_retries {
             let was_retry = format!("ct mark & {RETRY_MARKS:#x} != 0");
-            rules.push(format!("ct protocol tcp {was_retry} update @later-retries {{ {connection} }}"));
+            let was_second_or_later = match_bits(SECOND_RETRY_MARK);
+            rules.push(format!("ct protocol tcp {was_second_or_later} update @later-retries {{ {connection} }}"));
+            rules.push(format!("ct protocol tcp {was_retry} update @second-retries {{ {connection} }}"));
             rules.push(format!("ct protocol tcp update @retries {{ {connection} }}"));
         }
         // An entry outlasts an ICMP error. Its next one must be hidden too, but must not count again.
@@ -231,15 +240,21 @@ impl Retries<'_> {
         rules
     }
 
+    /// The client's next connection from the same port is no retry, and has limits of its own.
+    fn forget_rules(&self) -> Vec<String> {
+        let retry_sets = RETRY_SETS.into_iter().filter(|_| self.marks_retries);
+        let sets = HIDDEN_SETS.into_iter().chain(retry_sets);
+        sets.map(|name| format!("ct protocol tcp delete @{name} {{ {} }}", self.connection())).collect()
+    }
+
     /// Marks a repeated SYN before the data plane selects its endpoint.
     fn add_retry_marks(&self, table: &mut Table) {
-        for name in ["retries", "later-retries"] {
-            table.sets.push(timed_set(name, &self.connection_type(), RETRY_TIMEOUT));
-        }
+        table.sets.extend(RETRY_SETS.map(|name| timed_set(name, &self.connection_type(), RETRY_TIMEOUT)));
         let ip = family_name(self.family);
         let connection = format!("{ip} saddr . tcp sport . {ip} daddr . tcp dport");
         let mark = vec![
-            format!("{connection} @later-retries ct mark set ct mark | {LATER_RETRY_MARK:#x} return"),
+            format!("{connection} @later-retries ct mark set ct mark | {RETRY_MARKS:#x} return"),
+            format!("{connection} @second-retries ct mark set ct mark | {SECOND_RETRY_MARK:#x} return"),
             format!("ct mark set ct mark | {FIRST_RETRY_MARK:#x}"),
         ];
         table.chains.push(TableChain::regular("mark-retry", mark));

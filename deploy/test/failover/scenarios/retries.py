@@ -23,7 +23,9 @@ ANNOTATION_SECONDS = 2
 WAIT_SECONDS = 8
 CONNECT_SECONDS = 40
 # A source port that the kernel does not choose by itself.
-BANNED_PORT = 999
+FIXED_PORT = 999
+# With this pause between them, clients stay below a Linux host's rate of ICMP errors.
+RARE_CLIENT_SECONDS = 3
 
 
 def scenario(name, summary, modes=("nftables", "iptables", "ipvs")):
@@ -43,6 +45,9 @@ class Outcome:
 def connect(host, address, port=SERVICE_PORT, source_port=0):
     with host.socket(family_of(address), socket.SOCK_STREAM) as connection:
         connection.settimeout(CONNECT_SECONDS)
+        # Closing then sends a reset, which frees the source port at once.
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+        connection.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         connection.bind(("", source_port))
         code = connection.connect_ex((address, port))
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, RETRANSMISSIONS_OFFSET + 4)
@@ -169,6 +174,41 @@ def retry_without_agent(lab):
             lab.require("the Service", lambda path=path: lab.reach_problems(*path))
 
 
+@scenario("retry-last-copy", "retries reach the one endpoint of three that still accepts", ["nftables"])
+def retry_last_copy(lab):
+    paths = start(lab)
+    node, survivor, remote = lab.nodes
+    with without_ejection(lab):
+        remote.backend.kill()
+        cluster_ip = paths[0][1]
+        outcomes = [connect(node.host, cluster_ip, source_port=FIXED_PORT) for _ in range(40)]
+        lab.expect("a client that reuses its port is served", sorted(results(outcomes) - names([node, survivor])))
+        lab.expect("each of its connections needs at most one retry", with_more_syns_than(2, outcomes))
+
+        node.backend.kill()
+        # A frontend stays patient only while it accepts others.
+        with contextlib.ExitStack() as other_clients:
+            for host, address, *port in paths:
+                other_clients.callback(Sampler(host, address, *(port or [SERVICE_PORT])).stop)
+            outcomes = connect_all(paths, 8)
+    lab.expect("the last endpoint serves", differs(results(outcomes), {survivor.name}))
+    lab.expect("no endpoint is tried twice", with_more_syns_than(3, outcomes))
+
+
+@scenario("retry-icmp", "an ICMP error of the only endpoint still reaches rare clients", ["nftables"])
+def retry_icmp(lab):
+    node, _, only = lab.nodes
+    write_workload(only.host, "only", BACKEND_PORT)
+    cluster_ip = start(lab, selector={"app": "only"})[0][1]
+    only.host.shell(f"iptables -I INPUT -p tcp --dport {BACKEND_PORT} -j REJECT")
+    outcomes = []
+    for _ in range(8):
+        outcomes.append(connect(node.host, cluster_ip))
+        time.sleep(RARE_CLIENT_SECONDS)
+    lab.expect("each is refused", differs(results(outcomes), {"ECONNREFUSED"}))
+    lab.expect("the endpoint's rate limit swallows no error", with_more_syns_than(2, outcomes))
+
+
 @scenario("retry-features", "a retry avoids the refusing endpoint despite weights, hashing and affinity", ["nftables"])
 def retry_features(lab):
     node, light, heavy = lab.nodes
@@ -211,13 +251,13 @@ def retry_limits(lab):
     lab.require("the endpoints", lambda: differs(lab.ready_endpoints("public"), names(lab.others(node))))
     lab.wait_until_programmed("public")
     cluster_ip = lab.get("public")["spec"]["clusterIP"]
-    ban = f"INPUT -p tcp --sport {BANNED_PORT} -j REJECT --reject-with tcp-reset"
+    ban = f"INPUT -p tcp --sport {FIXED_PORT} -j REJECT --reject-with tcp-reset"
     for each in lab.others(node):
         each.host.shell(f"iptables -I {ban}")
     # Through these connections, the node sees that the endpoints work.
     load = lab.start_load(node.host, cluster_ip)
     lab.expect_backends("both backends get connections", load, lab.others(node))
-    rejected = connect(node.host, cluster_ip, source_port=BANNED_PORT)
+    rejected = connect(node.host, cluster_ip, source_port=FIXED_PORT)
     lab.expect("a client that every firewall rejects is refused", differs(rejected.result, "ECONNREFUSED"))
     lab.expect("it does not wait for long", with_more_syns_than(4, [rejected]))
     lab.expect_no_failures("the other clients are served", load)
