@@ -24,10 +24,7 @@ pub fn failure_share(figures: &TrafficFigures) -> f64 {
 
 /// Says that `count` attempts were retried.
 pub fn describe_retries(count: u64) -> String {
-    format!(
-        "{} refused by an endpoint and retried, unnoticed by the clients",
-        counted_as(count, "attempt was", "attempts were")
-    )
+    format!("{} refused by an endpoint and retried", counted_as(count, "attempt was", "attempts were"))
 }
 
 /// Returns an endpoint's share of the connections to its Service port, from 0 to 1.

@@ -19,6 +19,7 @@ pub mod pods;
 mod replicas;
 mod scheduler;
 mod source_ports;
+pub mod waiting;
 
 pub use facts::ServiceFacts;
 
@@ -64,6 +65,7 @@ pub fn diagnose_service(facts: &ServiceFacts) -> Diagnosis {
         findings.extend(check_dataplanes(facts, facts.revision()));
         if !checks.spec.is_headless() {
             findings.extend(scheduler::check_scheduler(service, &facts.nodes));
+            findings.extend(waiting::check_wait(service));
         }
         findings.extend(check_traffic(facts));
         findings.extend(clients::check_clients(facts));

@@ -4,6 +4,7 @@
 use crate::client::Session;
 use crate::client::diagnosis::findings::{Finding, TextOrJson};
 use crate::client::diagnosis::policy::evaluate_client;
+use crate::client::diagnosis::why::waiting::describe_wait;
 use crate::client::failure::Failure;
 use crate::client::output::print;
 use crate::console::escape_line;
@@ -53,6 +54,8 @@ struct TraceReport {
     trace: TraceAnswer,
     /// The revisions of the matched Service and of its Endpoints, if both could be read.
     revisions: Option<(u64, u64)>,
+    /// For how long the Service's clients wait for an endpoint. The traced rules do not show that.
+    wait: Option<String>,
 }
 
 /// Runs `trace`.
@@ -119,14 +122,15 @@ async fn request_trace(session: &Session, node: String, query: TraceQuery) -> Re
         }));
     };
     let mut revisions = None;
+    let mut wait = None;
     if let Some((namespace, name)) = trace.service.split_once('/') {
-        let revision = async |kind| {
-            let object = session.get_object(&Key::new(kind, namespace, name)).await.ok()?;
-            Some(object.metadata().revision)
-        };
-        revisions = revision(Kind::Service).await.zip(revision(Kind::Endpoints).await);
+        let get = async |kind| session.get_object(&Key::new(kind, namespace, name)).await.ok();
+        if let Some((service, endpoints)) = get(Kind::Service).await.zip(get(Kind::Endpoints).await) {
+            revisions = Some((service.metadata().revision, endpoints.metadata().revision));
+            wait = service.as_service().and_then(describe_wait);
+        }
     }
-    Ok(TraceReport { node, query, answer, trace, revisions })
+    Ok(TraceReport { node, query, answer, trace, revisions, wait })
 }
 
 impl Destination {
@@ -224,7 +228,7 @@ fn kernel_matches_desired(trace: &TraceAnswer) -> bool {
 }
 
 fn render_text(report: &TraceReport) -> String {
-    let TraceReport { node, query, answer, trace, revisions } = report;
+    let TraceReport { node, query, answer, trace, revisions, wait } = report;
     let format_host = |text: &str| if text.contains(':') { format!("[{text}]") } else { text.to_owned() };
     let to = format!("{}:{}", format_host(&query.destination), query.port);
     let mut text = format!(
@@ -242,6 +246,9 @@ fn render_text(report: &TraceReport) -> String {
         (service, None) => text.push_str(&format!(
             "Service {service} matched, but it or its endpoints could not be read from the servers.\n"
         )),
+    }
+    if let Some(wait) = wait.as_ref().filter(|_| query.protocol == "TCP") {
+        text.push_str(&format!("Note: {wait}.\n"));
     }
     for route in &trace.pod_routes {
         text.push_str(&format!("Pod network: {}\n", escape_line(route)));
@@ -300,7 +307,7 @@ fn format_percent(share: f64) -> String {
 }
 
 fn to_json(report: &TraceReport) -> Value {
-    let TraceReport { node, query, answer, trace, revisions } = report;
+    let TraceReport { node, query, answer, trace, revisions, .. } = report;
     let path_to_json = |traced: &Option<Traced>| {
         let traced = traced.clone().unwrap_or_default();
         let steps = traced.steps.iter().map(|step| {
@@ -388,7 +395,7 @@ mod tests {
             kernel: Some(traced("reaches", "10.244.1.2:8080", 1.0)),
             ..TraceAnswer::default()
         };
-        let mut report = TraceReport { node: "n1".into(), query, answer, trace, revisions: Some((12, 57)) };
+        let mut report = TraceReport { node: "n1".into(), query, answer, trace, revisions: Some((12, 57)), wait: None };
         let output = render_text(&report);
         assert_eq!(
             output,

@@ -523,6 +523,17 @@ fn names_the_pod_that_holds_the_address() {
 }
 
 #[test]
+fn says_for_how_long_clients_wait() {
+    for (annotation, expected) in [("10s", true), ("0s", false)] {
+        let mut facts = healthy_facts();
+        let metadata = facts.service.as_mut().unwrap().metadata.as_mut().unwrap();
+        metadata.annotations.insert("fairlead.io/wait-for-endpoint".into(), annotation.into());
+        let findings = diagnose_service(&facts).findings;
+        assert_eq!(findings.iter().any(|finding| finding.text.starts_with("for the first ")), expected, "{annotation}");
+    }
+}
+
+#[test]
 fn names_the_nodes_that_ignore_the_scheduler() {
     let notes = |scheduler: &str, modes: [&str; 2]| {
         let mut facts = healthy_facts();
