@@ -7,6 +7,7 @@ from deploy.harness.load import Connection
 from deploy.harness.objects import SERVICE_PORT
 from deploy.test.failover.container import UNIT, Container
 from deploy.test.failover.lab import WELL_WITHIN_GRACE_SECONDS, names, scenario
+from deploy.test.failover.scenarios.readers import CLOSE_WAIT, Subscriber
 
 NO_CONTAINERS = {"ipvs": "systemd is not booted in the user-mode kernel that provides IPVS"}
 
@@ -50,8 +51,12 @@ def systemd(lab):
 
     container.systemctl("start", UNIT)
     make_owner(lab, node, addresses)
+    lab.expect("the unit lets the agent raise a timeout", differs(node.host.sysctl(CLOSE_WAIT), "3600"))
+    port = lab.get("public")["spec"]["ports"][0]["nodePort"]
+    reader = Subscriber(lab.client, node.ip[4], port, backend=lab.nodes[0].name)
     container.systemctl("poweroff", check=False)
     container.nspawn.wait(120)
+    lab.expect("poweroff resets a connection that the host only forwards", differs(reader.is_waiting, False))
     # The node's network and its backend are still there, so nothing but the agent's notice explains this.
     lab.expect_endpoints("poweroff drains the endpoints", lab.others(node), WELL_WITHIN_GRACE_SECONDS)
     for address in addresses.values():
