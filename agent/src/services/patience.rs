@@ -5,13 +5,14 @@
 
 use crate::cluster::view::shared::{SharedView, Subscription};
 use crate::cluster::view::subscription::Interest;
-use crate::kernel::linux::spawn_in_namespace;
+use crate::kernel::linux::{in_namespace, spawn_in_namespace};
 use crate::plan::internal::{EndpointState, FrontendPatience, Patience, Rank, unusual_patience};
 use crate::plan::{Family, NodeFacts};
-use crate::services::shared_table::{RetryScope, SharedTable};
+use crate::services::shared_table::{RetryScope, SharedTable, installed_waiting};
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::view::{NamespacedName, ServiceView};
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -52,6 +53,20 @@ impl UnusualServices {
         let has_changed = old != Some(&new);
         self.0.insert(name, new);
         has_changed
+    }
+
+    /// Keeps a restart of the agent from starting a wait again. `installed` is like [`installed_waiting`].
+    fn keep_ended_waits(&mut self, installed: impl Fn(Family, u32) -> Option<BTreeSet<SocketAddr>>) {
+        for service in self.0.values_mut() {
+            let Some(since) = &mut service.without_endpoints_since else { continue };
+            let with_address = service.frontends.iter().find_map(|it| Some((it, it.frontend.address?)));
+            let Some((first, address)) = with_address else { continue };
+            let Patience::Wait(seconds) = first.patience else { continue };
+            let frontend = SocketAddr::new(address, first.frontend.port);
+            if installed(first.family, seconds).is_some_and(|waiting| !waiting.contains(&frontend)) {
+                *since = since.checked_sub(Duration::from_secs(seconds.into())).unwrap_or(*since);
+            }
+        }
     }
 
     fn scope(&self, family: Family, now: Instant) -> RetryScope {
@@ -95,7 +110,7 @@ pub(crate) struct Context {
 pub(crate) fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) {
     let changes = context.shared.follow(Interest::Services);
     let mut follower = Follower { context, changes, services: UnusualServices::default(), next_end_of_wait: None };
-    follower.update_scopes();
+    follower.resume();
     let cancel = cancel.clone();
     tasks.spawn_infallible("patience", async move {
         cancel.run_until_cancelled(follower.run()).await;
@@ -125,6 +140,16 @@ impl Follower {
         }
     }
 
+    /// Continues where the agent's last run has ended.
+    fn resume(&mut self) {
+        let now = Instant::now();
+        self.follow_view(now);
+        let namespace = self.context.namespace.as_deref();
+        let installed = |family, seconds| in_namespace(namespace, || installed_waiting(family, seconds)).ok().flatten();
+        self.services.keep_ended_waits(installed);
+        self.set_scopes(now);
+    }
+
     /// Returns the families whose scope has changed.
     fn update_scopes(&mut self) -> Vec<Family> {
         let now = Instant::now();
@@ -133,6 +158,10 @@ impl Follower {
         if !has_changed && !has_wait_ended {
             return Vec::new();
         }
+        self.set_scopes(now)
+    }
+
+    fn set_scopes(&mut self, now: Instant) -> Vec<Family> {
         self.next_end_of_wait = self.services.next_end_of_wait(now);
         let set_scope =
             |family: &Family| self.context.shared_table.set_retry_scope(*family, self.services.scope(*family, now));

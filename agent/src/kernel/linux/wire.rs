@@ -245,6 +245,12 @@ pub(crate) fn parse_address(bytes: &[u8]) -> Option<IpAddr> {
     <[u8; 4]>::try_from(bytes).map(IpAddr::from).or_else(|_| <[u8; 16]>::try_from(bytes).map(IpAddr::from)).ok()
 }
 
+/// Parses an address that is followed by a port, padded to four bytes.
+pub(crate) fn parse_address_and_port(key: &[u8]) -> Option<std::net::SocketAddr> {
+    let (address, port) = key.split_last_chunk::<4>()?;
+    Some((parse_address(address)?, u16::from_be_bytes([port[0], port[1]])).into())
+}
+
 /// Parses a string and removes its NUL terminator.
 pub(crate) fn parse_string(bytes: &[u8]) -> String {
     String::from_utf8_lossy(bytes).trim_end_matches('\0').to_owned()
@@ -259,6 +265,14 @@ pub(crate) fn check_status(body: &[u8]) -> io::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn parses_only_keys_of_either_family() {
+        assert_eq!(parse_address_and_port(&[10, 0, 0, 1, 0x1f, 0x90, 0, 0]), "10.0.0.1:8080".parse().ok());
+        for length in 0..40 {
+            assert_eq!(parse_address_and_port(&vec![1; length]).is_some(), length == 8 || length == 20, "{length}");
+        }
+    }
 
     #[test]
     fn attributes_round_trip() {

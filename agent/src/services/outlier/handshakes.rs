@@ -2,7 +2,7 @@
 
 use crate::kernel::KernelError;
 use crate::kernel::linux::NftSocket;
-use crate::kernel::linux::wire::parse_address;
+use crate::kernel::linux::wire::parse_address_and_port;
 use crate::plan::Family;
 use crate::plan::host::OUTLIER_TABLE;
 use crate::services::shared_table::SharedTable;
@@ -44,7 +44,7 @@ impl HandshakeTable {
         let mut endpoints = Vec::new();
         let dumped = socket.visit_expiring(self.family, OUTLIER_TABLE, set.name, |element| {
             let age = set.timeout.saturating_sub(element.remaining_lifetime);
-            endpoints.extend(parse_key(element.key).map(|endpoint| (endpoint, age)));
+            endpoints.extend(parse_address_and_port(element.key).map(|endpoint| (endpoint, age)));
         });
         if dumped.is_err() {
             // A firewall has probably flushed the ruleset. If the cause persists, the next installation reports it.
@@ -52,24 +52,5 @@ impl HandshakeTable {
             return Vec::new();
         }
         endpoints
-    }
-}
-
-/// Parses an address that is followed by a port, padded to four bytes.
-fn parse_key(key: &[u8]) -> Option<SocketAddr> {
-    let (address, port) = key.split_last_chunk::<4>()?;
-    Some(SocketAddr::new(parse_address(address)?, u16::from_be_bytes([port[0], port[1]])))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn parses_only_keys_of_either_family() {
-        assert_eq!(parse_key(&[10, 0, 0, 1, 0x1f, 0x90, 0, 0]), "10.0.0.1:8080".parse().ok());
-        for length in 0..40 {
-            assert_eq!(parse_key(&vec![1; length]).is_some(), length == 8 || length == 20, "{length}");
-        }
     }
 }

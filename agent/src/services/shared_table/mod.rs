@@ -28,7 +28,7 @@ use crate::kernel::KernelError;
 use crate::kernel::catalog::PROBES_TABLE;
 use crate::kernel::keeper::{self, Inventory, Table, TableKeeper};
 use crate::kernel::linux::NftSocket;
-use crate::kernel::linux::wire::parse_address;
+use crate::kernel::linux::wire::{parse_address, parse_address_and_port};
 use crate::plan::Family;
 use crate::plan::host::OUTLIER_TABLE;
 use crate::services::traffic::{CounterTables, Installation, Scope};
@@ -36,7 +36,7 @@ use fairlead_proto::lock::MutexExt as _;
 use layout::{Layout, POOL_ADDRESSES};
 use retries::Hiding;
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -243,6 +243,16 @@ fn installed_pool_addresses(family: Family) -> BTreeSet<IpAddr> {
         })
     });
     addresses
+}
+
+/// Returns the addresses at which an earlier run lets clients wait for `seconds`, or `None` if it had no such Service.
+pub(crate) fn installed_waiting(family: Family, seconds: u32) -> Option<BTreeSet<SocketAddr>> {
+    let mut frontends = BTreeSet::new();
+    let set = retries::waiting_set(seconds);
+    let mut socket = NftSocket::open().ok()?;
+    let dumped = socket
+        .visit_expiring(family, OUTLIER_TABLE, &set, |element| frontends.extend(parse_address_and_port(element.key)));
+    dumped.is_ok().then_some(frontends)
 }
 
 /// Removes the tables in which version 0.4.0 answered probes. Call it once the needed families have been synced.

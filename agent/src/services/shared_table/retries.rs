@@ -306,7 +306,7 @@ impl Retries<'_> {
     }
 }
 
-fn waiting_set(seconds: u32) -> String {
+pub(super) fn waiting_set(seconds: u32) -> String {
     format!("wait-{seconds}s")
 }
 

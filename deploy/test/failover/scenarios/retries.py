@@ -303,3 +303,6 @@ def wait_for_endpoint(lab):
     outcomes = connect_all(paths)
     lab.expect("a Service that stays without endpoints refuses", differs(results(outcomes), {"ECONNREFUSED"}))
     lab.expect("even its first client does not wait", with_more_syns_than(1, outcomes))
+    lab.nodes[0].agent.restart()
+    time.sleep(ANNOTATION_SECONDS)
+    lab.expect("a restart of the agent starts no new wait", with_more_syns_than(1, connect_all(paths)))
