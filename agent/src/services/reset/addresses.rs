@@ -24,7 +24,7 @@ impl Addresses {
 
     /// Records the deletion of the Services that `view` lacks.
     pub fn forget_deleted(&mut self, view: &NodeView) {
-        let deleted = self.by_service.keys().filter(|name| view.services.get(*name).is_none());
+        let deleted = self.by_service.keys().filter(|name| !view.services.contains_key(*name));
         for name in deleted.cloned().collect::<Vec<_>>() {
             self.set(&name, Vec::new());
         }
