@@ -22,6 +22,8 @@ RETRANSMISSIONS_OFFSET = 100
 ANNOTATION_SECONDS = 2
 WAIT_SECONDS = 8
 CONNECT_SECONDS = 40
+# Enough for each path that they are never all waiting for a retry.
+OTHER_CLIENTS = 4
 # A source port that the kernel does not choose by itself.
 FIXED_PORT = 999
 # With this pause between them, clients stay below a Linux host's rate of ICMP errors.
@@ -40,6 +42,7 @@ class Outcome:
 
     result: str
     syns: int
+    path: str
 
 
 def connect(host, address, port=SERVICE_PORT, source_port=0):
@@ -52,10 +55,11 @@ def connect(host, address, port=SERVICE_PORT, source_port=0):
         code = connection.connect_ex((address, port))
         info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, RETRANSMISSIONS_OFFSET + 4)
         syns = 1 + struct.unpack_from("I", info, RETRANSMISSIONS_OFFSET)[0]
+        path = f"{host.name} to {address} port {port}"
         if code:
-            return Outcome(errno.errorcode[code], syns)
+            return Outcome(errno.errorcode[code], syns, path)
         connection.sendall(b"request\n")
-        return Outcome(connection.recv(512).decode().partition(" ")[0], syns)
+        return Outcome(connection.recv(512).decode().partition(" ")[0], syns, path)
 
 
 def connect_all(paths, count=1):
@@ -162,10 +166,11 @@ def retry_without_agent(lab):
             with contextlib.ExitStack() as other_clients:
                 if lab.case.mode != "nftables":
                     # A retry can meet the same endpoint again. A frontend stays patient only while it accepts others.
-                    for host, address, *port in paths:
+                    for host, address, *port in paths * OTHER_CLIENTS:
                         other_clients.callback(Sampler(host, address, *(port or [SERVICE_PORT])).stop)
                 outcomes = connect_all(paths, 8)
-        lab.expect(f"without {victim.name}, the others serve", sorted(results(outcomes) - names(lab.others(victim))))
+        failed = [str(outcome) for outcome in outcomes if outcome.result not in names(lab.others(victim))]
+        lab.expect(f"without {victim.name}, the others serve", failed)
         lab.expect("some were retried", ["none"] * all(outcome.syns == 1 for outcome in outcomes))
         if lab.case.mode == "nftables":
             lab.expect("the first retry avoids the endpoint", with_more_syns_than(2, outcomes))
@@ -186,11 +191,7 @@ def retry_last_copy(lab):
         lab.expect("each of its connections needs at most one retry", with_more_syns_than(2, outcomes))
 
         node.backend.kill()
-        # A frontend stays patient only while it accepts others.
-        with contextlib.ExitStack() as other_clients:
-            for host, address, *port in paths:
-                other_clients.callback(Sampler(host, address, *(port or [SERVICE_PORT])).stop)
-            outcomes = connect_all(paths, 8)
+        outcomes = connect_all(paths, 8)
     lab.expect("the last endpoint serves", differs(results(outcomes), {survivor.name}))
     lab.expect("no endpoint is tried twice", with_more_syns_than(3, outcomes))
 
