@@ -90,7 +90,7 @@ class Row:
         return self.fault.group != "servers" and not (self.loses_host and self.hosts == 2)
 
     def may_be_refused(self, is_outside):
-        """Whether a client of the Service with the features may see a refusal, as no endpoint that it may use accepts."""
+        """Whether a client may see a refusal, because no endpoint that it may use accepts."""
         kills_backend = any(program == "backend" for _, program in self.fault.processes())
         return bool(self.exception(is_outside)) or (self.single and kills_backend)
 

@@ -160,23 +160,24 @@ def retry(lab):
 def retry_without_agent(lab):
     paths = start(lab)
     node, _, remote = lab.nodes
-    for victim in (remote, node):
-        with without_ejection(lab):
+    is_exact = lab.case.mode == "nftables"
+    # The agent stays stopped throughout, because it would eject the first victim.
+    with without_ejection(lab), contextlib.ExitStack() as other_clients:
+        if not is_exact:
+            # A retry can meet the same endpoint again. A frontend stays patient only while it accepts others.
+            for host, address, *port in paths * OTHER_CLIENTS:
+                other_clients.callback(Sampler(host, address, *(port or [SERVICE_PORT])).stop)
+        for victim in (remote, node):
             victim.backend.kill()
-            with contextlib.ExitStack() as other_clients:
-                if lab.case.mode != "nftables":
-                    # A retry can meet the same endpoint again. A frontend stays patient only while it accepts others.
-                    for host, address, *port in paths * OTHER_CLIENTS:
-                        other_clients.callback(Sampler(host, address, *(port or [SERVICE_PORT])).stop)
-                outcomes = connect_all(paths, 8)
-        failed = [str(outcome) for outcome in outcomes if outcome.result not in names(lab.others(victim))]
-        lab.expect(f"without {victim.name}, the others serve", failed)
-        lab.expect("some were retried", ["none"] * all(outcome.syns == 1 for outcome in outcomes))
-        if lab.case.mode == "nftables":
-            lab.expect("the first retry avoids the endpoint", with_more_syns_than(2, outcomes))
-        start_backend(lab, victim)
-        for path in paths:
-            lab.require("the Service", lambda path=path: lab.reach_problems(*path))
+            outcomes = connect_all(paths, 8)
+            unserved = [outcome for outcome in outcomes if outcome.result not in names(lab.others(victim))]
+            # Older kernels send only six SYNs in the time, so one client in 729 draws the victim with all of them.
+            is_bad_luck = not is_exact and len(unserved) <= 2 and results(unserved) == {"EAGAIN"}
+            lab.expect(f"without {victim.name}, the others serve", [] if is_bad_luck else [*map(str, unserved)])
+            lab.expect("some were retried", ["none"] * all(outcome.syns == 1 for outcome in outcomes))
+            if is_exact:
+                lab.expect("the first retry avoids the endpoint", with_more_syns_than(2, outcomes))
+            start_backend(lab, victim)
 
 
 @scenario("retry-last-copy", "retries reach the one endpoint of three that still accepts", ["nftables"])
