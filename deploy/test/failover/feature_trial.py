@@ -4,7 +4,7 @@ A client behind the gateway uses both addresses, and a node that the event spare
 
 - A client that the plain Service serves is served by the other too, unless the row has an exception.
 - No `connect()` is refused while a ready endpoint accepts, with the same exceptions.
-- A client that only reads does not wait on a connection that has ended.
+- A client that only reads does not wait on a connection that has ended, unless a Routed or floating address moved.
 - A harmless event cuts no connection, and changes neither a single active endpoint nor the route of a cloud address.
 - A client with affinity leaves only the endpoint that the event hits.
 - `check` and `top` do not show a working Service while its clients fail, nor a failing one once they are served.
@@ -177,8 +177,13 @@ class FeatureTrial(Trial):
         # A backend that died while its host was cut off has not been able to say so.
         is_mute = self.plan.fault.variant == "crashed"
         for name, reader in readers.items():
-            if not reader.has_ended() and not (is_mute and reader.backend == VICTIM):
-                self._expect(f"{name} does not wait on a connection that has ended", reader.problems())
+            if reader.has_ended() or (is_mute and reader.backend == VICTIM):
+                continue
+            problems = reader.problems()
+            if problems and self.plan.pool != "Layer2" and name.startswith(f"{OUTSIDE}-{FEATURED}"):
+                self.notes.append(f"{name} is excepted: the move of a Routed or floating address resets no connection")
+            else:
+                self._expect(f"{name} does not wait on a connection that has ended", problems)
 
     def _compare(self, client, started):
         plain, featured = (f"{client}-{name}" for name in (PLAIN, FEATURED))
