@@ -128,10 +128,11 @@ pub(super) fn connect_once(vip: SocketAddr) -> anyhow::Result<()> {
     stream.read_exact(&mut [0]).with_context(|| format!("waiting for the response on {local_address}"))
 }
 
-/// Returns the IPv4 addresses that appear in a node's nftables rules.
+/// Returns the IPv4 addresses that appear in a node's nftables table for Services.
 pub(crate) async fn addresses_in_rules(cluster: &Cluster, host: Host) -> anyhow::Result<BTreeSet<Ipv4Addr>> {
     let mut command = tokio::process::Command::from(cluster.hosts.command(host, "nft"));
-    let output = command.args(["list", "ruleset"]).output().await?;
+    // `nft` starts again after every change, so on a busy node it may never finish listing all tables.
+    let output = command.args(["list", "table", "ip", "fairlead"]).output().await?;
     ensure!(output.status.success(), "nft: {}", String::from_utf8_lossy(&output.stderr).trim());
     let rules = String::from_utf8_lossy(&output.stdout);
     let words = rules.split(|letter: char| !letter.is_ascii_digit() && letter != '.');
