@@ -1,4 +1,4 @@
-//! Makes sure that the clients of ended connections are told.
+//! Repeats the reset of an ended connection while its client does not respond.
 //!
 //! The segment that starts a [`reset`](super::reset) can be lost. Before version 6.0, Linux also answers only about 1,000
 //! of them per second. A client that only reads would then wait for ever, so it is tried again until it answers.
