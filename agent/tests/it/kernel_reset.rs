@@ -1,5 +1,5 @@
-//! Tests that both ends get a reset when the agent ends a connection, with `close-on-unready` and without it. They use a
-//! running agent and real packets, in all three data planes. The IPVS tests run in a User-mode Linux guest.
+//! Tests that both ends get a reset when the agent ends a connection, with `close-on-unready` and without it.
+//! They use a running agent and real packets, in all three data planes. The IPVS tests run in a User-mode Linux guest.
 //!
 //! pod1 is the primary at first. The clients only read, so they notice nothing unless a reset is sent to them.
 
