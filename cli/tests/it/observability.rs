@@ -297,6 +297,8 @@ fn prometheus_scrapes_cluster_and_evaluates_every_expression() {
         "New connections by endpoint",
         "Failed connections by endpoint",
         "Failed connections by node",
+        "Retries",
+        "Retries by endpoint",
     ];
     for (name, (title, expression)) in
         DASHBOARDS.iter().flat_map(|name| panel_expressions(name).into_iter().map(move |panel| (name, panel)))
