@@ -492,6 +492,14 @@ groups:
       summary: '{{ $labels.condition }} fails on node {{ $labels.node_name }}.'
       description: Service traffic fails there. `fairlead check` shows the cause and the fix.
       runbook: deploy/observability/README.md#fairleadnodeconditionfails
+  - alert: FairleadWorkloadFailed
+    expr: max by (job, namespace, workload, node_name) (fairlead_workloads_failed and on (job, node) fairlead_raft_has_leader == 1)
+    for: 2m
+    labels: {severity: warning}
+    annotations:
+      summary: The workload {{ $labels.namespace }}/{{ $labels.workload }} has failed on node {{ $labels.node_name }}.
+      description: '`fairlead check` shows how it exited, and the command for its log.'
+      runbook: deploy/observability/README.md#fairleadworkloadfailed
   - alert: FairleadAddressWithoutOwner
     expr: max by (job, address) (fairlead_address_owner and on (job, node) fairlead_raft_has_leader == 1) == 0
     for: 2m

@@ -1026,6 +1026,22 @@ tests:
         summary: "ForwardingEnabled fails on node w1."
         description: "Service traffic fails there. `fairlead check` shows the cause and the fix."
         runbook: deploy/observability/README.md#fairleadnodeconditionfails
+- name: FairleadWorkloadFailed
+  interval: 1m
+  input_series:
+  - {series: 'fairlead_raft_has_leader{job="fairlead",role="server",node="n1"}', values: '1x90'}
+  - {series: 'fairlead_workloads_failed{job="fairlead",role="server",node="n1",namespace="default",workload="shop",node_name="w1"}', values: '_x5 1x10 stale'}
+  alert_rule_test:
+  - {eval_time: 6m, alertname: FairleadWorkloadFailed}
+  - eval_time: 9m
+    alertname: FairleadWorkloadFailed
+    exp_alerts:
+    - exp_labels: {job: "fairlead", namespace: "default", workload: "shop", node_name: "w1", severity: "warning"}
+      exp_annotations:
+        summary: "The workload default/shop has failed on node w1."
+        description: "`fairlead check` shows how it exited, and the command for its log."
+        runbook: deploy/observability/README.md#fairleadworkloadfailed
+  - {eval_time: 18m, alertname: FairleadWorkloadFailed}
 - name: FairleadAddressWithoutOwner
   interval: 1m
   input_series:

@@ -62,6 +62,10 @@ pub const METRICS: &[Metric] = &[
         "fairlead_node_condition_failing",
         "1 for each condition that fails on a live node, by node_name and condition.",
     ),
+    gauge(
+        "fairlead_workloads_failed",
+        "Copies of a workload that have failed or keep restarting, by namespace, workload and node_name.",
+    ),
     gauge("fairlead_backup_interval_seconds", "Interval between scheduled backups. 0 if this member saves none."),
     gauge(
         "fairlead_backup_last_timestamp_seconds",

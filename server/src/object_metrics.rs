@@ -7,6 +7,8 @@ use crate::machine::State;
 use crate::metrics::METRICS;
 use fairlead_proto::metric::Samples;
 use fairlead_proto::model::Key;
+use fairlead_proto::model::host::stored_report;
+use fairlead_proto::model::workload::internal::is_failure;
 use fairlead_proto::v1::{AddressAssignment, Endpoint, HostConditionState, Kind, Service};
 use std::collections::BTreeMap;
 
@@ -51,7 +53,8 @@ impl ObjectMetrics {
             assignments
                 .extend(service.assignments.iter().map(|assignment| (assignment.ip.clone(), assignment.clone())));
         }
-        endpoints.render(METRICS) + &self.render_addresses(&assignments) + &render_conditions(state)
+        let of_nodes = render_conditions(state) + &render_failed_workloads(state);
+        endpoints.render(METRICS) + &self.render_addresses(&assignments) + &of_nodes
     }
 
     fn render_addresses(&mut self, assignments: &BTreeMap<String, AddressAssignment>) -> String {
@@ -111,11 +114,28 @@ fn render_conditions(state: &State) -> String {
     samples.render(METRICS)
 }
 
+/// Leaves out the nodes without a live lease too.
+fn render_failed_workloads(state: &State) -> String {
+    let mut samples = Samples::new("fairlead_workloads_failed");
+    for lease in state.leases().filter(|lease| !lease.expired) {
+        let report = state.node(&lease.node).and_then(|node| stored_report(node).inactive_workloads);
+        // The replicas of a container have the same name.
+        let mut counts = BTreeMap::<(String, String), usize>::new();
+        for workload in report.unwrap_or_default().workloads.into_iter().filter(is_failure) {
+            *counts.entry((workload.namespace, workload.name)).or_default() += 1;
+        }
+        for ((namespace, name), count) in &counts {
+            samples.add(&[("namespace", namespace), ("workload", name), ("node_name", &lease.node)], *count);
+        }
+    }
+    samples.render(METRICS)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::machine::fixtures::{World, service};
-    use fairlead_proto::v1::FormerOwner;
+    use crate::machine::fixtures::{World, report, service};
+    use fairlead_proto::v1::{FormerOwner, HostReport, InactiveState, InactiveWorkload, InactiveWorkloads};
 
     fn samples(text: &str) -> Vec<&str> {
         text.lines().filter(|line| !line.is_empty() && !line.starts_with('#')).collect()
@@ -129,6 +149,28 @@ mod tests {
         assert!(samples(&metrics.render(world.state())).contains(&series));
         world.delete(Kind::Service, "web");
         assert!(!metrics.render(world.state()).contains("web"));
+    }
+
+    #[test]
+    fn only_failures_on_live_nodes_are_counted() {
+        let workload = |state: InactiveState| InactiveWorkload {
+            namespace: "default".into(),
+            name: "shop".into(),
+            source: "docker".into(),
+            manager: "docker".into(),
+            state: state.into(),
+            ..InactiveWorkload::default()
+        };
+        let states =
+            [InactiveState::Failed, InactiveState::Restarting, InactiveState::Stopped, InactiveState::Completed];
+        let inactive_workloads = Some(InactiveWorkloads { workloads: states.map(workload).into(), omitted: 0 });
+        let mut world = World::newest();
+        world.node_up("n1", "192.168.0.1");
+        world.run(report("n1", HostReport { inactive_workloads, ..HostReport::default() }));
+        let series = r#"fairlead_workloads_failed{namespace="default",workload="shop",node_name="n1"} 2"#;
+        assert_eq!(samples(&render_failed_workloads(world.state())), [series]);
+        world.expire("n1");
+        assert!(samples(&render_failed_workloads(world.state())).is_empty());
     }
 
     #[test]

@@ -85,7 +85,11 @@ impl LocalDiagnostics {
             ..NodeProgress::default()
         };
         let connection_error = connection.err().unwrap_or_default();
-        send(&mut stream, &LocalDiagnosis { node: Some(node), connection_error, answer: Some(answer) }).await
+        send(
+            &mut stream,
+            &LocalDiagnosis { node: Some(node), connection_error, answer: Some(answer), inactive_workloads: None },
+        )
+        .await
     }
 
     async fn answer(&self, query: DataplaneQuery) -> io::Result<DataplaneAnswer> {

@@ -145,6 +145,7 @@ fn processes_export_exactly_the_declared_metrics() {
             "fairlead_address_owner",
             "fairlead_address_conflict",
             "fairlead_node_condition_failing",
+            "fairlead_workloads_failed",
             "fairlead_watch_watchers",
             "fairlead_dns_snapshot_age_seconds",
             "fairlead_certificate_expiry_timestamp_seconds",

@@ -601,6 +601,7 @@ const ALLOWED_CALLERS: &[(&str, &str)] = &[
     ("Cluster/Reach", "a"),
     ("Cluster/History", "tvdeqa"),
     ("Traffic/GetTraffic", "tvdeqa"),
+    ("WorkloadStates/ListInactiveWorkloads", "tvdeqa"),
     ("Policies/GetPolicyStatus", "tvdeqa"),
     ("Policies/ListDenials", "tvdeqa"),
     ("Policies/ExplainPolicy", "tvdeqa"),

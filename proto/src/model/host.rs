@@ -58,6 +58,7 @@ pub fn normalize(report: &HostReport) -> HostReport {
         failover: report.failover.as_ref().map(normalize_failover),
         pod_network: report.pod_network.as_ref().map(super::pod_network::normalize),
         policy: report.policy.as_ref().map(super::policy::normalize),
+        inactive_workloads: report.inactive_workloads.as_ref().and_then(super::workload::internal::normalize),
     }
 }
 

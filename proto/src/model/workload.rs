@@ -3,6 +3,9 @@
 //! An agent may create, update and delete only pods that have these annotations and are bound to its own node. The
 //! servers enforce this.
 
+#[doc(hidden)]
+pub mod internal;
+
 use crate::v1::Pod;
 use std::collections::BTreeMap;
 

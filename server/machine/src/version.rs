@@ -76,6 +76,9 @@ pub const FALLBACKS_VERSION: u32 = 21;
 /// of last resort.
 pub(crate) const RETRIES_VERSION: u32 = 22;
 
+/// The machine version from which host reports list the workloads that do not run.
+const INACTIVE_WORKLOADS_VERSION: u32 = 22;
+
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
 /// [`MACHINE_VERSION`] and adding a case to `version_of_fields`. An annotation has its version in the table of annotations.
 #[must_use]
@@ -94,6 +97,9 @@ fn version_of_fields(command: &command::Kind) -> u32 {
         return version;
     }
     match command {
+        command::Kind::ReportHost(host) if host.report.iter().any(|report| report.inactive_workloads.is_some()) => {
+            INACTIVE_WORKLOADS_VERSION
+        }
         command if uses_fallbacks(command) => FALLBACKS_VERSION,
         command::Kind::ReportHost(host) if host.report.as_ref().is_some_and(has_stamp_fields) => FALLBACKS_VERSION,
         command::Kind::Put(put) if put.object.as_deref().is_some_and(uses_priorities) => PRIORITIES_VERSION,
@@ -184,8 +190,9 @@ fn written_kind(command: &command::Kind) -> Option<Kind> {
 pub fn withhold_newer_fields(report: &mut HostReport, version: u32) -> bool {
     let had_pod_network = report.pod_network.take_if(|_| version < POD_NETWORK_VERSION).is_some();
     let had_policy = report.policy.take_if(|_| version < POLICY_VERSION).is_some();
+    let had_workloads = report.inactive_workloads.take_if(|_| version < INACTIVE_WORKLOADS_VERSION).is_some();
     if version < FAILOVER_VERSION {
-        return report.failover.take().is_some() || had_pod_network || had_policy;
+        return report.failover.take().is_some() || had_pod_network || had_policy || had_workloads;
     }
     let is_withheld = version < TAKEOVER_VERSION && has_takeover_fields(report);
     if let Some(support) = report.failover.as_mut().filter(|_| is_withheld) {
@@ -202,7 +209,7 @@ pub fn withhold_newer_fields(report: &mut HostReport, version: u32) -> bool {
         policy.stamps = false;
         policy.temporary_addresses.clear();
     }
-    is_withheld || had_pod_network || had_policy || had_fallbacks || had_stamps
+    is_withheld || had_pod_network || had_policy || had_fallbacks || had_stamps || had_workloads
 }
 
 fn has_stamp_fields(report: &HostReport) -> bool {

@@ -147,6 +147,7 @@ pub const RPCS: &[(&str, AccessClass)] = &[
     ("fairlead.v1.Cluster/Reach", AccessClass::Everywhere(Verb::Admin)),
     ("fairlead.v1.Cluster/History", AccessClass::ByNamespace),
     ("fairlead.v1.Traffic/GetTraffic", AccessClass::ByNamespace),
+    ("fairlead.v1.WorkloadStates/ListInactiveWorkloads", AccessClass::ByNamespace),
     ("fairlead.v1.Policies/GetPolicyStatus", AccessClass::ByNamespace),
     ("fairlead.v1.Policies/ListDenials", AccessClass::ByNamespace),
     ("fairlead.v1.Policies/ExplainPolicy", AccessClass::ByNamespace),

@@ -34,7 +34,7 @@ const LONG_RUNNING_RPCS: [&str; 5] = [
     "grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
 ];
 /// RPCs with large responses and no side effects, which can still be rejected after the response is built.
-const READ_ONLY_RPCS: [&str; 11] = [
+const READ_ONLY_RPCS: [&str; 12] = [
     "fairlead.v1.Objects/Get",
     "fairlead.v1.Objects/List",
     "fairlead.v1.Objects/Revisions",
@@ -46,9 +46,10 @@ const READ_ONLY_RPCS: [&str; 11] = [
     "fairlead.v1.Policies/GetPolicyStatus",
     "fairlead.v1.Policies/ListDenials",
     "fairlead.v1.Traffic/GetTraffic",
+    "fairlead.v1.WorkloadStates/ListInactiveWorkloads",
 ];
 /// RPCs that check the caller again in their service, which does not audit them.
-const RECHECKED_RPCS: [&str; 10] = [
+const RECHECKED_RPCS: [&str; 11] = [
     "fairlead.v1.Access/ListBindings",
     "fairlead.v1.Cluster/History",
     "fairlead.v1.Hosts/Describe",
@@ -58,6 +59,7 @@ const RECHECKED_RPCS: [&str; 10] = [
     "fairlead.v1.Policies/GetPolicyStatus",
     "fairlead.v1.Policies/ListDenials",
     "fairlead.v1.Traffic/GetTraffic",
+    "fairlead.v1.WorkloadStates/ListInactiveWorkloads",
     "fairlead.v1.Workloads/Tell",
 ];
 /// The snapshot RPC. Its response is streamed through a small buffer, so it does not count towards the byte limits.

@@ -37,6 +37,7 @@ mod succession;
 mod traffic;
 mod user_tokens;
 pub mod watch;
+mod workload_states;
 pub mod workloads;
 
 #[cfg(not(without_compat))]

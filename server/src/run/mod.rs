@@ -57,7 +57,8 @@ use fairlead_proto::v1::{
     access_server::AccessServer, bootstrap_server::BootstrapServer, cluster_server::ClusterServer,
     hosts_server::HostsServer, maintenance_server::MaintenanceServer, members_server::MembersServer,
     network_server::NetworkServer, objects_server::ObjectsServer, policies_server::PoliciesServer,
-    revocations_server::RevocationsServer, traffic_server::TrafficServer, workloads_server::WorkloadsServer,
+    revocations_server::RevocationsServer, traffic_server::TrafficServer, workload_states_server::WorkloadStatesServer,
+    workloads_server::WorkloadsServer,
 };
 use fairlead_server_dns as dns;
 use futures::future::BoxFuture;
@@ -390,6 +391,7 @@ async fn grpc_routes(
     let routes = tonic::service::Routes::new(routes)
         .add_service(PoliciesServer::new(cluster.clone()).max_decoding_message_size(MAX_ADMIN_REQUEST))
         .add_service(TrafficServer::new(cluster.clone()).max_decoding_message_size(MAX_ADMIN_REQUEST))
+        .add_service(WorkloadStatesServer::new(cluster.clone()).max_decoding_message_size(MAX_ADMIN_REQUEST))
         .add_service(ClusterServer::new(cluster).max_encoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(sync)
         .add_service(NodeDnsService::new(zone, sessions.consensus.clone(), sessions.cancel.clone()))

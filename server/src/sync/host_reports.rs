@@ -27,6 +27,8 @@ const REFILL_INTERVAL: Duration = Duration::from_secs(5);
 const FAILOVER_REFILL_INTERVAL: Duration = Duration::from_secs(1);
 /// The same for reports that change the node's workloads. Other nodes cannot reach a new, isolated pod before that.
 const POLICY_REFILL_INTERVAL: Duration = Duration::from_millis(100);
+/// The same for reports that change the workloads that do not run, so that their crashes use up no other limit.
+const WORKLOAD_REFILL_INTERVAL: Duration = Duration::from_secs(1);
 /// Interval at which the latest report is examined again while the rate limit delays it.
 const RATE_LIMIT_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// Pause before a failed proposal is retried, and between checks of the machine version.
@@ -89,6 +91,7 @@ impl ReportProposer {
         let mut general_limit = RateLimit::new(Instant::now(), MAX_BURST_REPORTS, REFILL_INTERVAL);
         let mut failover_limit = RateLimit::new(Instant::now(), MAX_BURST_REPORTS, FAILOVER_REFILL_INTERVAL);
         let mut policy_limit = RateLimit::new(Instant::now(), MAX_BURST_REPORTS, POLICY_REFILL_INTERVAL);
+        let mut workload_limit = RateLimit::new(Instant::now(), MAX_BURST_REPORTS, WORKLOAD_REFILL_INTERVAL);
         let mut reported_at = Instant::now();
         while latest.has_changed().is_ok() {
             let mut report = latest.borrow_and_update().clone().unwrap_or_default();
@@ -117,6 +120,8 @@ impl ReportProposer {
                 &mut policy_limit
             } else if previous.failover != report.failover {
                 &mut failover_limit
+            } else if previous.inactive_workloads != report.inactive_workloads {
+                &mut workload_limit
             } else {
                 &mut general_limit
             };

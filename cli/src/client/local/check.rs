@@ -77,7 +77,7 @@ pub(super) async fn examine(
     let inspection = local.ask(DataplaneQuery { diff: true, resolve, outside_dns, ..DataplaneQuery::default() });
     let test = local.ask(DataplaneQuery { paths: paths::request(tested).paths, ..DataplaneQuery::default() });
     let (inspection, test) = tokio::join!(inspection, test);
-    let LocalDiagnosis { node, connection_error, answer } = inspection.map_err(silent)?;
+    let LocalDiagnosis { node, connection_error, answer, .. } = inspection.map_err(silent)?;
     let node = node.unwrap_or_default();
 
     let mut findings = Vec::from_iter(check_connection(&node, &connection_error));
