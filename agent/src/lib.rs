@@ -19,6 +19,8 @@ mod failover;
 #[path = "../../proto/failover_timers.rs"]
 mod failover_timers;
 pub mod host;
+#[doc(hidden)]
+pub mod internal;
 pub mod kernel;
 mod load_balancer;
 mod packet;

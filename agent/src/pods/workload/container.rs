@@ -1,4 +1,4 @@
-//! Converts a labelled Podman or Docker container to a [`Workload`]. Does no I/O.
+//! Converts a Podman or Docker container, with what its labels or a file declare, to a [`Workload`]. Does no I/O.
 
 use crate::pods::workload::bindings::{self, Location};
 use crate::pods::workload::desired::{Workload, WorkloadState};
@@ -80,7 +80,7 @@ pub fn is_workload(labels: &BTreeMap<String, String>) -> bool {
     labels.keys().any(|label| label.starts_with(LABEL_PREFIX))
 }
 
-fn parse_labels(container: &Container) -> Result<ShortForm, String> {
+pub(super) fn parse_labels(container: &Container) -> Result<ShortForm, String> {
     let mut short = ShortForm::with_name(String::new());
     for (label, value) in &container.labels {
         let Some(key) = label.strip_prefix(LABEL_PREFIX) else {
@@ -103,10 +103,9 @@ pub(super) fn is_one_off(container: &Container) -> bool {
     container.labels.get(ONE_OFF_LABEL).is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
-/// Builds the workload of a container whose labels are valid, but which is a one-off, or has no address or published port
+/// Builds the workload of a container whose declaration is valid, but which is a one-off, or has no address or published port
 /// for a pod. Returns `None` for any other container.
-pub(super) fn to_unpublished_workload(container: &Container, origin: String) -> Option<Workload> {
-    let mut short = parse_labels(container).ok()?;
+pub(super) fn to_unpublished_workload(mut short: ShortForm, container: &Container, origin: String) -> Option<Workload> {
     let has_address = container.host_network || short.address.is_some() || container.labels.contains_key(POD_ADDRESSES);
     if is_one_off(container) {
         // That address is the real replica's.
@@ -122,10 +121,11 @@ pub(super) fn to_unpublished_workload(container: &Container, origin: String) -> 
 }
 
 /// Returns whether a container is valid and offers other hosts no port, like a worker. It then needs no Pod object.
-pub(super) fn offers_no_port(container: &Container) -> bool {
+pub(super) fn offers_no_port(form: Result<ShortForm, String>, container: &Container) -> bool {
+    let Ok(short) = form else { return false };
     container.published.iter().all(|binding| binding.ip().is_loopback() || binding.outside == 0)
-        && parse_labels(container).is_ok_and(|short| short.ports.is_empty())
-        && to_unpublished_workload(container, container.name.clone()).is_some()
+        && short.ports.is_empty()
+        && to_unpublished_workload(short, container, container.name.clone()).is_some()
 }
 
 /// Builds the workload that a container's labels declare.
@@ -133,7 +133,19 @@ pub(super) fn offers_no_port(container: &Container) -> bool {
 /// # Errors
 /// Returns a one-line message if the labels are invalid or the ports are not published suitably.
 pub fn to_workload(container: &Container, origin: String) -> Result<Workload, String> {
-    let mut short = parse_labels(container)?;
+    let workload = place(parse_labels(container)?, container, origin)?;
+    // Containers inherit labels from their image, and starting an image must not let it run commands on the host.
+    if !local::exec_commands(&workload.form.pod).is_empty() {
+        return Err(format!(
+            "label {LABEL_PREFIX}probe: exec probes are only allowed in files and units; use a container health check \
+             instead"
+        ));
+    }
+    Ok(workload)
+}
+
+/// Builds the workload that `short` declares, with the container's address, published ports and state.
+pub(super) fn place(mut short: ShortForm, container: &Container, origin: String) -> Result<Workload, String> {
     let mut family = None;
     let addresses = container.labels.get(POD_ADDRESSES).filter(|_| short.address.is_none());
     let addresses: Vec<&str> = addresses.iter().flat_map(|list| list.split(',')).collect();
@@ -159,13 +171,6 @@ pub fn to_workload(container: &Container, origin: String) -> Result<Workload, St
     if addresses.len() > 1 {
         spec.pod.status.get_or_insert_default().pod_ips =
             addresses.iter().map(|ip| PodIp { ip: (*ip).to_owned() }).collect();
-    }
-    // Containers inherit labels from their image, and starting an image must not let it run commands on the host.
-    if !local::exec_commands(&spec.pod).is_empty() {
-        return Err(format!(
-            "label {LABEL_PREFIX}probe: exec probes are only allowed in files and units; use a container health check \
-             instead"
-        ));
     }
     Ok(Workload { origin, form: spec, state: state(container), run: run_id(container) })
 }
@@ -195,8 +200,12 @@ pub fn state(container: &Container) -> WorkloadState {
 
 /// Returns the container's run ID. It includes the start time, because a restarted container keeps its ID.
 pub(super) fn run_id(container: &Container) -> String {
-    let id: String = container.id.chars().take(12).collect();
-    format!("{id}@{}", container.started)
+    format!("{}@{}", short_id(&container.id), container.started)
+}
+
+/// Returns a container's ID as the engines abbreviate it.
+pub(super) fn short_id(id: &str) -> String {
+    id.chars().take(12).collect()
 }
 
 #[cfg(test)]

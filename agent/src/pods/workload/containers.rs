@@ -12,6 +12,7 @@ mod attachments;
 mod client;
 pub(super) mod departures;
 pub(crate) mod link;
+pub(crate) mod lookup;
 pub(crate) mod networks;
 pub(crate) mod permission;
 mod reconnection;
@@ -21,6 +22,7 @@ mod tracker;
 pub use crate::pods::workload::sockets::Sockets;
 
 use crate::pods::workload::ScanResult;
+use crate::pods::workload::bound::Coverage;
 use crate::pods::workload::desired::SourceSnapshot;
 use crate::pods::workload::sockets::Socket;
 use crate::pods::workload::systemd::Bus;
@@ -64,6 +66,8 @@ const MAX_INSPECTIONS: usize = 8;
 const SLOW_INSPECTION: Duration = Duration::from_millis(100);
 /// How long the first scan waits for its inspections. Probing starts after it.
 const FIRST_SCAN_WAIT: Duration = Duration::from_secs(2);
+/// How long the first scan waits for the files, which may be bound to containers.
+const FILES_WAIT: Duration = Duration::from_secs(5);
 
 /// Scans the containers behind one socket.
 struct Engine {
@@ -109,7 +113,9 @@ impl Engine {
     /// Lists the containers, and inspects those that may have changed. With `full_scan`, that is every workload.
     async fn scan(&mut self, full_scan: bool, is_new_session: bool) -> Result<(), EngineError> {
         self.tracker.wants_names = self.wants_names();
-        let list = self.client.list().await?;
+        let bound = self.requests.borrow().bound.clone();
+        let all = self.client.list_all().await?;
+        let list = self.tracker.select(all, bound);
         let needs_networks = |summary: &ContainerSummary| {
             (summary.is_publishing() || summary.is_in_pod_network()) && (is_new_session || self.tracker.is_new(summary))
         };
@@ -182,6 +188,8 @@ pub(super) async fn watch_engine(socket: Socket, link: EngineLink, bus: Bus, sca
         link,
         answered_request: 0,
     };
+    // Without the files, the first scan would lack workloads, and probing would start too early.
+    let _ = timeout(FILES_WAIT, engine.requests.wait_for(|all| all.bound.coverage != Coverage::Pending)).await;
     let mut last_logged = String::new();
     loop {
         reconnection.prepare();

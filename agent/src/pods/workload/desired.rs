@@ -8,11 +8,12 @@
 
 use crate::plan::Family;
 use crate::plan::published::PublishedPort;
+use crate::pods::workload::bound;
 use crate::pods::workload::replicas::{self, Owners};
 use crate::pods::workload::sockets;
 use crate::pods::workload::spec::extension::{self, ProbeExtension};
 use crate::pods::workload::spec::{Placement, WorkloadSpec, build_pod};
-use fairlead_proto::model::workload::Source;
+use fairlead_proto::model::workload::{Source, WorkloadAnnotations};
 use fairlead_proto::v1::Pod;
 use fairlead_proto::view::NamespacedName;
 use std::collections::{BTreeMap, BTreeSet};
@@ -275,6 +276,22 @@ impl DesiredPods {
             AbsenceReason::Unknown
         } else {
             AbsenceReason::TakenOut
+        }
+    }
+
+    /// Like [`Self::absence_reason`], but also knows a container that still runs after it has lost its file.
+    pub(super) fn absence_reason_of(&self, pod: WorkloadAnnotations<'_>) -> AbsenceReason {
+        let by_name = self.absence_reason(pod.source, pod.origin);
+        let is_departed = self.departed.contains(&(pod.source, pod.origin.to_owned()));
+        if by_name == AbsenceReason::Unknown || is_departed || !sockets::ENGINES.contains(&pod.source) {
+            return by_name;
+        }
+        let id = bound::id_origin(pod.run);
+        let is_running = self.alive.get(&pod.source).is_some_and(|alive| alive.contains(&id));
+        match (is_running, self.unknown.contains(&(pod.source, id))) {
+            (false, _) => by_name,
+            (true, true) => AbsenceReason::Unknown,
+            (true, false) => AbsenceReason::TakenOut,
         }
     }
 

@@ -6,9 +6,11 @@
 //! editors remove files briefly while saving. A file or directory that does not respond is treated as unchanged.
 
 use crate::pods::workload::ScanResult;
-use crate::pods::workload::desired::{SourceSnapshot, Workload, WorkloadState};
+use crate::pods::workload::bound::{BoundWorkload, BoundWorkloads, Coverage};
+use crate::pods::workload::containers::link::Requests;
+use crate::pods::workload::desired::{SourceSnapshot, UNREADABLE_GRACE_MS, Workload, WorkloadState};
 use crate::pods::workload::directory_watch::DirectoryWatch;
-use crate::pods::workload::spec::{self, WorkloadSpec};
+use crate::pods::workload::spec::{self, Declared};
 use crate::runtime::disk_worker::DiskWorker;
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::tasks::output_or_log;
@@ -20,7 +22,7 @@ use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 /// Maximum size of a manifest file.
 pub const MAX_FILE_BYTES: u64 = 256 * 1024;
@@ -73,6 +75,8 @@ pub struct DirectoryScanner {
     disk: DiskWorker,
     /// Whether the directory could be read when it last responded.
     is_readable: bool,
+    /// Since when the scans have failed.
+    failing_since: Option<Instant>,
 }
 
 /// The cached state of one file.
@@ -80,7 +84,7 @@ pub struct DirectoryScanner {
 struct CachedFile {
     stamp: Option<FileStamp>,
     /// The file's last valid contents; `None` if it has never been valid.
-    specs: Option<Vec<WorkloadSpec>>,
+    specs: Option<Vec<Declared>>,
     problem: Option<String>,
     missing_since: Option<Instant>,
     /// Each file has its own, because a link may lead to another file system.
@@ -136,7 +140,14 @@ impl DirectoryScanner {
     /// Creates a scanner for `dir`.
     #[must_use]
     pub fn new(dir: PathBuf) -> Self {
-        Self { disk: reader_of(&dir), dir, boot_id: boot_id(), cache: BTreeMap::new(), is_readable: false }
+        Self {
+            disk: reader_of(&dir),
+            dir,
+            boot_id: boot_id(),
+            cache: BTreeMap::new(),
+            is_readable: false,
+            failing_since: None,
+        }
     }
 
     /// Scans the directory and rereads the files that changed. `complete` names the files whose writer is known to have
@@ -180,7 +191,7 @@ impl DirectoryScanner {
                 }
                 FileCheck::Changed(stamp, text) => {
                     entry.stamp = Some(stamp);
-                    match spec::parse_file(&text) {
+                    match spec::parse_declarations(&text) {
                         Ok(specs) => {
                             entry.specs = Some(specs);
                             entry.problem = None;
@@ -194,6 +205,26 @@ impl DirectoryScanner {
             entry.add_to_snapshot(name, &self.boot_id, &mut snapshot);
         }
         (Ok(snapshot), rescan_after)
+    }
+
+    /// Returns the workloads that are bound to containers, given the result of the last scan. Like other workloads, they
+    /// outlast an unreadable directory by [`UNREADABLE_GRACE_MS`].
+    fn bound_workloads(&mut self, result: &Result<SourceSnapshot, String>) -> BoundWorkloads {
+        self.failing_since = result.is_err().then(|| self.failing_since.unwrap_or_else(Instant::now));
+        let is_complete = result.as_ref().is_ok_and(|snapshot| snapshot.unknown.is_empty());
+        let mut bound = BoundWorkloads { coverage: Coverage::Complete, ..BoundWorkloads::default() };
+        if self.failing_since.is_some_and(|since| since.elapsed() >= Duration::from_millis(UNREADABLE_GRACE_MS)) {
+            return bound;
+        }
+        if !is_complete {
+            bound.coverage = Coverage::Partial;
+        }
+        for (file, entry) in self.cache.iter().filter(|(name, _)| is_manifest(name)) {
+            for (container, form) in entry.specs.iter().flatten().filter_map(|declared| declared.binding.clone()) {
+                bound.by_container.entry(container).or_default().push(BoundWorkload { file: file.clone(), form });
+            }
+        }
+        bound
     }
 
     /// Returns the result of a scan while the directory does not respond.
@@ -246,13 +277,13 @@ impl CachedFile {
             snapshot.unknown.insert(name.to_owned());
             return;
         };
-        let workload = |spec: &WorkloadSpec| Workload {
+        let workload = |declared: &Declared| Workload {
             origin: name.to_owned(),
-            form: spec.clone(),
+            form: declared.spec.clone(),
             state: WorkloadState::Running(None),
             run: boot_id.to_owned(),
         };
-        snapshot.workloads.extend(specs.iter().map(workload));
+        snapshot.workloads.extend(specs.iter().filter(|declared| declared.binding.is_none()).map(workload));
     }
 }
 
@@ -344,8 +375,22 @@ fn completed_files(events: &[InotifyEvent]) -> BTreeSet<String> {
     names.filter_map(|name| name.into_string().ok()).collect()
 }
 
-/// Scans `dir` and sends the results until the receiver is dropped.
-pub async fn run(dir: PathBuf, scan_sender: mpsc::Sender<ScanResult>) {
+/// Returns the task that scans `dir` and sends the results until the receiver is dropped. The workloads that are bound to
+/// containers go to the `engines` instead, which from now on wait for them.
+pub(super) fn watch(
+    dir: PathBuf,
+    scan_sender: mpsc::Sender<ScanResult>,
+    engines: watch::Sender<Requests>,
+) -> impl Future<Output = ()> {
+    publish(&engines, BoundWorkloads { coverage: Coverage::Pending, ..BoundWorkloads::default() });
+    run(dir, scan_sender, engines)
+}
+
+fn publish(engines: &watch::Sender<Requests>, bound: BoundWorkloads) {
+    engines.send_if_modified(|requests| std::mem::replace(&mut requests.bound, Arc::new(bound)) != requests.bound);
+}
+
+async fn run(dir: PathBuf, scan_sender: mpsc::Sender<ScanResult>, engines: watch::Sender<Requests>) {
     let (watcher, disk) = (DirectoryWatch::open().map(Arc::new), reader_of(&dir));
     if let Err(error) = &watcher {
         tracing::warn!(%error, "inotify is unavailable; polling workload files every {} s", SCAN_INTERVAL.as_secs());
@@ -376,6 +421,7 @@ pub async fn run(dir: PathBuf, scan_sender: mpsc::Sender<ScanResult>) {
         };
         files = scanner;
         complete = BTreeSet::new();
+        publish(&engines, files.bound_workloads(&result));
         // Send a repeated error, such as a missing directory, only once.
         let scan_error = result.as_ref().err().cloned().unwrap_or_default();
         let is_repeat = !scan_error.is_empty() && scan_error == last_error;
@@ -529,7 +575,7 @@ mod tests {
     async fn inotify_triggers_scan_of_new_file() {
         let dir = tempfile::tempdir().unwrap();
         let (scan_sender, mut scans) = mpsc::channel(4);
-        let task = tokio::spawn(run(dir.path().join("d"), scan_sender));
+        let task = tokio::spawn(run(dir.path().join("d"), scan_sender, watch::Sender::default()));
         assert!(scans.recv().await.unwrap().found.is_err());
         fs::create_dir(dir.path().join("d")).unwrap();
         let mut next = async |expected: usize| {

@@ -15,6 +15,7 @@ use crate::cluster::view::shared::SharedView;
 use crate::cluster::view::subscription::Interest;
 use crate::pods::workload::LocalWorkloadsReceiver;
 use crate::pods::workload::containers::link::EngineLink;
+use crate::pods::workload::containers::lookup::LookupRequest;
 use crate::pods::workload::local::{LocalWorkload, LocalWorkloads};
 use crate::pods::workload::unit_name::{self, Aliases};
 use containers::ContainerRequest;
@@ -139,6 +140,9 @@ async fn serve_connection(
     let Ok(Ok(line)) = tokio::time::timeout(Duration::from_secs(5), read_line(&mut stream)).await else { return };
     if let Ok(request) = serde_json::from_str::<ContainerRequest>(&line) {
         return request.serve(stream, &context, &engines).await;
+    }
+    if let Ok(request) = serde_json::from_str::<LookupRequest>(&line) {
+        return request.serve(stream, &engines).await;
     }
     let Some((transition, name, timeout)) = parse_request(&line) else { return };
     let unit = &RequestedUnit { name, aliases };

@@ -7,6 +7,7 @@
 //! agent was down are found when it restarts.
 
 mod bindings;
+mod bound;
 pub mod container;
 pub mod containers;
 pub mod desired;
@@ -223,7 +224,7 @@ impl WorkloadController {
         let (scan_sender, mut scans) = mpsc::channel(SCAN_CHANNEL_CAPACITY);
         let mut source_tasks = JoinSet::new();
         let dir = self.settings.dir.clone().unwrap_or_else(|| DEFAULT_DIR.into());
-        source_tasks.spawn(files::run(dir, scan_sender.clone()));
+        source_tasks.spawn(files::watch(dir, scan_sender.clone(), self.engine_link.requests.clone()));
         if self.settings.systemd != Bus::Off {
             source_tasks.spawn(units::run_with_aliases(
                 self.settings.systemd.clone(),

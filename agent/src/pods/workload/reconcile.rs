@@ -85,7 +85,7 @@ pub fn plan_writes(
         let op = match desired_pod {
             Some(desired_pod) => op_for_existing(pod, annotations, marked_uids, desired_pod),
             None => {
-                let reason = desired.absence_reason(annotations.source, annotations.origin);
+                let reason = desired.absence_reason_of(annotations);
                 if reason == AbsenceReason::Unknown {
                     *retained_counts.entry(annotations.source).or_default() += 1;
                 }

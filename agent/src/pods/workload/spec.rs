@@ -1,12 +1,12 @@
 //! Parses workload declarations: a Pod or the short form in a file, and key-value pairs in a unit's section or a
 //! container's labels. Each is converted to a Pod manifest and validated against Kubernetes' schema and rules.
 
-mod compact_probe;
+pub(crate) mod compact_probe;
 pub(crate) mod extension;
 mod options;
 
 use crate::plan::Family;
-use crate::pods::workload::{exposure, unit_name};
+use crate::pods::workload::{bound, exposure, unit_name};
 use fairlead_proto::convert;
 use fairlead_proto::manifest;
 use fairlead_proto::model::workload::{self, Source};
@@ -46,7 +46,7 @@ pub struct WorkloadSpec {
 }
 
 /// The short form of a workload declaration (`kind: Workload`).
-#[derive(Clone, Debug, Default, serde::Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, serde::Deserialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase", default)]
 pub struct ShortForm {
     api_version: String,
@@ -70,6 +70,8 @@ pub struct ShortForm {
     pub address: Option<IpAddr>,
     /// The systemd unit whose state the workload follows.
     pub systemd: Option<String>,
+    /// The name of the container whose state, address and published ports the workload follows.
+    container: Option<String>,
     /// The user that its `exec` probes run as.
     pub user: Option<String>,
     /// A Kubernetes readiness probe.
@@ -215,11 +217,24 @@ impl ShortForm {
     }
 }
 
+/// One document of a file.
+#[derive(Clone, Debug)]
+pub(super) struct Declared {
+    pub spec: WorkloadSpec,
+    /// The container that it is bound to, and the form from which the spec is built again for each run of that.
+    pub binding: Option<(String, ShortForm)>,
+}
+
 /// Parses all workloads in a file. One invalid document invalidates the whole file.
 ///
 /// # Errors
 /// Returns a one-line message if the file is empty or invalid, or has too many documents.
 pub fn parse_file(text: &str) -> Result<Vec<WorkloadSpec>, String> {
+    Ok(parse_declarations(text)?.into_iter().map(|declared| declared.spec).collect())
+}
+
+/// Like [`parse_file`], but also tells which workloads are bound to containers.
+pub(super) fn parse_declarations(text: &str) -> Result<Vec<Declared>, String> {
     let mut documents = manifest::documents(text).map_err(|error| one_line(&error.to_string()))?;
     if documents.is_empty() {
         return Err("the file is empty: delete it to remove its workloads".to_owned());
@@ -240,13 +255,14 @@ pub fn parse_file(text: &str) -> Result<Vec<WorkloadSpec>, String> {
     specs.collect()
 }
 
-fn parse_document(document: Value) -> Result<WorkloadSpec, String> {
+fn parse_document(document: Value) -> Result<Declared, String> {
     let kind = document.get("kind").and_then(Value::as_str).unwrap_or_default().to_owned();
     match kind.as_str() {
         "Pod" => {
             let user = document.pointer("/spec/securityContext/runAsUser").and_then(Value::as_u64);
             let pod = decode_pod(document).map_err(|problems| format_errors(&problems))?;
-            Ok(WorkloadSpec { pod, user: user.map(|id| id.to_string()), ..WorkloadSpec::default() })
+            let spec = WorkloadSpec { pod, user: user.map(|id| id.to_string()), ..WorkloadSpec::default() };
+            Ok(Declared { spec, binding: None })
         }
         SHORT_KIND => parse_short_form(document),
         "" if document.get("metadata").is_none() => parse_short_form(document),
@@ -255,12 +271,21 @@ fn parse_document(document: Value) -> Result<WorkloadSpec, String> {
     }
 }
 
-fn parse_short_form(mut document: Value) -> Result<WorkloadSpec, String> {
+fn parse_short_form(mut document: Value) -> Result<Declared, String> {
     // A key with nothing after it, such as `annotations:`, counts as absent.
     if let Some(fields) = document.as_object_mut() {
         fields.retain(|_, value| !value.is_null());
     }
-    manifest::deserialize::<ShortForm>(&document).map_err(|error| one_line(&error.to_string()))?.into_spec()
+    let form = manifest::deserialize::<ShortForm>(&document).map_err(|error| one_line(&error.to_string()))?;
+    let spec = form.clone().into_spec()?;
+    let Some(container) = form.container.clone() else { return Ok(Declared { spec, binding: None }) };
+    bound::validate_name(&container)?;
+    if form.systemd.is_some() {
+        return Err("container: may not be combined with systemd".to_owned());
+    }
+    // A mistake must show now, although no pod is built until the container exists.
+    build_pod(&spec, Placement { node: "node", source: Source::Docker, origin: &container, run: "" })?;
+    Ok(Declared { spec, binding: Some((container, form)) })
 }
 
 /// Decodes a Pod manifest. Rejects unknown fields and keeps only the addresses from the status. A pod with neither an

@@ -30,8 +30,6 @@ const INSPECT_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_RESPONSE_BYTES: usize = 16 << 20;
 /// Maximum size of one event.
 const MAX_EVENT_BYTES: usize = 256 << 10;
-/// Maximum number of containers that are tracked per socket.
-const MAX_CONTAINERS: usize = 1_000;
 
 /// An error from a container engine's API. The first field is the socket's path.
 #[derive(Debug, thiserror::Error)]
@@ -193,18 +191,11 @@ impl EngineClient {
         Self { version: None, ..self.clone() }.optional_json(&format!("/v4.0.0/libpod{path}")).await
     }
 
-    /// Lists the workloads, after them the other containers that publish a port, and last those on the pod network
-    /// and those that resolve names through the engine.
-    pub async fn list(&self) -> Result<Vec<ContainerSummary>, EngineError> {
+    /// Lists the containers, whether they run or not.
+    pub async fn list_all(&self) -> Result<Vec<ContainerSummary>, EngineError> {
         let mut list = self.json("/containers/json?all=1", REQUEST_TIMEOUT).await?;
         list.as_array_mut().into_iter().flatten().for_each(restore_stopping_state);
-        let mut summaries: Vec<ContainerSummary> = serde_json::from_value(list)
-            .map_err(|error| EngineError::InvalidMessage(self.name(), error.to_string()))?;
-        summaries.retain(|summary| summary.is_workload() || summary.is_publishing() || summary.uses_resolver());
-        summaries
-            .sort_by_key(|summary| (!summary.is_workload(), !summary.is_publishing(), !summary.is_in_pod_network()));
-        summaries.truncate(MAX_CONTAINERS);
-        Ok(summaries)
+        serde_json::from_value(list).map_err(|error| EngineError::InvalidMessage(self.name(), error.to_string()))
     }
 
     pub async fn inspect(&self, id: &str) -> Result<Value, EngineError> {

@@ -3,6 +3,7 @@
 //! A request asks for a scan and names the runs to treat as stopping. Each task answers with an [`Inventory`].
 
 use super::networks::{EngineNetworks, NameSettings};
+use crate::pods::workload::bound::BoundWorkloads;
 use crate::pods::workload::container::PortBinding;
 use crate::pods::workload::desired::Workload;
 use fairlead_proto::model::workload::Source;
@@ -10,6 +11,7 @@ use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Instant;
 use tokio::sync::watch;
 
@@ -28,13 +30,14 @@ pub(crate) struct EngineLink {
     pub has_scanned: watch::Sender<bool>,
 }
 
-/// What hold requests want from the engines' tasks.
+/// What hold requests and workload files want from the engines' tasks.
 #[derive(Default)]
 pub(crate) struct Requests {
     /// The number of the latest request.
     pub latest: u64,
     /// The holds, by run ID.
     pub holds: BTreeMap<String, Hold>,
+    pub bound: Arc<BoundWorkloads>,
 }
 
 impl Requests {
@@ -98,7 +101,7 @@ pub(crate) struct Claim {
     pub address: Option<IpAddr>,
 }
 
-/// A container with Fairlead's labels.
+/// A container that has Fairlead's labels, or that a file is bound to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct ListedContainer {
     pub source: Source,

@@ -33,7 +33,7 @@ fn condition(inventories: &Inventories) -> Option<HostCondition> {
     Some(affecting(failing(CONTAINERS_DISCOVERED, "PermissionDenied", &message, &fix), []))
 }
 
-fn remedy(socket: &Path) -> &'static str {
+pub(super) fn remedy(socket: &Path) -> &'static str {
     if socket == Path::new(PODMAN_SOCKET) {
         "run `systemctl enable --now fairlead-podman.socket`"
     } else if socket.ends_with("docker.sock") {

@@ -58,6 +58,9 @@ pub struct ContainerSummary {
     /// Podman lists only the first port of a range.
     ports: Option<BTreeSet<PortSummary>>,
     network_settings: Option<NetworkSettings>,
+    /// Whether a file declares a workload for the container.
+    #[serde(skip)]
+    pub is_bound: bool,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Deserialize)]
@@ -140,9 +143,14 @@ impl ContainerSummary {
         attachments.flat_map(|it| [&it.ipv4, &it.ipv6]).filter_map(|text| text.parse().ok()).collect()
     }
 
-    /// Returns whether the container has Fairlead's labels.
+    /// Returns the container's name.
+    pub fn name(&self) -> &str {
+        self.names.iter().flatten().next().map_or("", |name| name.trim_start_matches('/'))
+    }
+
+    /// Returns whether the container has Fairlead's labels, or a file is bound to it.
     pub fn is_workload(&self) -> bool {
-        self.labels.as_ref().is_some_and(container::is_workload)
+        self.is_bound || self.labels.as_ref().is_some_and(container::is_workload)
     }
 
     /// Returns whether the container publishes a port now. Podman also lists the ports of stopped containers.
@@ -153,7 +161,6 @@ impl ContainerSummary {
     /// Builds the container. `inspected` is the response of `/containers/ID/json`, or null if it was not requested.
     pub fn to_container(&self, inspected: &Value, engine: &EngineInfo) -> Container {
         let text = |pointer: &str| inspected.pointer(pointer).and_then(Value::as_str).unwrap_or_default().to_owned();
-        let name = self.names.iter().flatten().next().map(|name| name.trim_start_matches('/').to_owned());
         let seconds = inspected.pointer("/Config/StopTimeout").and_then(Value::as_i64);
         let addresses = self.addresses(engine);
         let ports = match inspected.pointer("/NetworkSettings/Ports") {
@@ -164,7 +171,7 @@ impl ContainerSummary {
         let status = Some(text("/State/Status")).filter(|status| matches!(status.as_str(), "exited" | "restarting"));
         Container {
             id: self.id.clone(),
-            name: name.unwrap_or_default(),
+            name: self.name().to_owned(),
             image: self.image.clone(),
             labels: self.labels_with_pod_addresses(engine),
             status: status.unwrap_or_else(|| self.state.clone()),

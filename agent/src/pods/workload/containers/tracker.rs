@@ -8,14 +8,19 @@ use super::networks::NameSettings;
 use super::responses::{ContainerSummary, EngineInfo, parse_signal};
 use crate::plan::published::PublishedPort;
 use crate::pods::workload::bindings;
+use crate::pods::workload::bound::{self, BoundWorkload, BoundWorkloads, Coverage};
 use crate::pods::workload::container::{self, Container};
-use crate::pods::workload::desired::{SourceSnapshot, WorkloadState};
+use crate::pods::workload::desired::{SourceSnapshot, Workload, WorkloadState};
 use crate::pods::workload::sockets::Socket;
+use crate::pods::workload::spec::ShortForm;
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+/// Maximum number of containers that are tracked per socket.
+const MAX_CONTAINERS: usize = 1_000;
 /// Limit on the published ports of one socket that the data plane gets.
 const MAX_PUBLISHED: usize = 16_384;
 const SIGKILL: i64 = 9;
@@ -36,12 +41,17 @@ pub(super) struct Tracker {
     pub wants_names: bool,
     /// The containers by ID.
     entries: BTreeMap<String, Entry>,
+    /// What the files declared at the last list.
+    bound: Arc<BoundWorkloads>,
+    /// The [`bound::id_origin`] of every container with a process, tracked or not.
+    running_ids: BTreeSet<String>,
 }
 
 #[derive(Default)]
 struct Entry {
     summary: ContainerSummary,
     container: Container,
+    bound: Vec<BoundWorkload>,
     names: NameSettings,
     /// `Config.User`, such as `1000:1000`.
     user: String,
@@ -79,6 +89,21 @@ impl Tracker {
         self.entries.values().any(|entry| entry.summary.is_workload())
     }
 
+    /// Returns the containers to track: the workloads, after them the others that publish a port, and last those on the
+    /// pod network and those that resolve names through the engine.
+    pub fn select(&mut self, mut all: Vec<ContainerSummary>, bound: Arc<BoundWorkloads>) -> Vec<ContainerSummary> {
+        let running = all.iter().filter(|summary| container::has_process(&summary.state));
+        self.running_ids = running.map(|summary| bound::id_origin(&summary.id)).collect();
+        for summary in &mut all {
+            summary.is_bound = !bound.of(summary.name()).is_empty();
+        }
+        self.bound = bound;
+        all.retain(|summary| summary.is_workload() || summary.is_publishing() || summary.uses_resolver());
+        all.sort_by_key(|summary| (!summary.is_workload(), !summary.is_publishing(), !summary.is_in_pod_network()));
+        all.truncate(MAX_CONTAINERS);
+        all
+    }
+
     /// Records the container list. With `full_scan`, workloads are inspected again even if their entry is unchanged.
     pub fn record_list(&mut self, list: Vec<ContainerSummary>, full_scan: bool) {
         let mut previous = std::mem::take(&mut self.entries);
@@ -99,6 +124,7 @@ impl Tracker {
                 // A start has to wait for the inspection, which identifies the new run.
                 known.status.clone_from(&summary.state);
             }
+            entry.bound = self.bound.of(summary.name()).to_vec();
             entry.summary = summary;
             self.entries.insert(entry.summary.id.clone(), entry);
         }
@@ -185,7 +211,7 @@ impl Tracker {
         };
         let has_no_pod = |entry: &Entry| {
             let is_known = !entry.is_pending() && container::has_process(&entry.container.status);
-            is_known && container::offers_no_port(&entry.container)
+            is_known && entry.forms().all(|form| container::offers_no_port(form, &entry.container))
         };
         self.entries.values().filter(|entry| entry.is_replica() && !has_no_pod(entry)).map(list).collect()
     }
@@ -194,6 +220,12 @@ impl Tracker {
         let mut snapshot = SourceSnapshot { alive: Some(BTreeSet::new()), ..SourceSnapshot::default() };
         for entry in self.entries.values().filter(|entry| entry.is_replica()) {
             entry.add_to_snapshot(socket.origin(&entry.container.name), requests, now, &mut snapshot);
+        }
+        if self.bound.coverage != Coverage::NoFiles {
+            snapshot.alive.get_or_insert_default().extend(self.running_ids.iter().cloned());
+        }
+        if matches!(self.bound.coverage, Coverage::Pending | Coverage::Partial) {
+            snapshot.unknown.extend(self.running_ids.iter().cloned());
         }
         if !self.info.is_rootless {
             let mut published = self.published();
@@ -225,6 +257,24 @@ impl Tracker {
 impl Entry {
     fn is_replica(&self) -> bool {
         self.summary.is_workload() && !container::is_one_off(&self.container)
+    }
+
+    /// Returns what the labels declare, if there are any.
+    fn labelled_form(&self) -> Option<Result<ShortForm, String>> {
+        container::is_workload(&self.container.labels).then(|| container::parse_labels(&self.container))
+    }
+
+    /// Returns what the labels and the files declare.
+    fn forms(&self) -> impl Iterator<Item = Result<ShortForm, String>> {
+        self.labelled_form().into_iter().chain(self.bound.iter().map(|bound| Ok(bound.form.clone())))
+    }
+
+    /// Returns the workload that exists only for policies, if none of the container's can have a pod.
+    fn unpublished_workload(&self, origin: &str) -> Option<Workload> {
+        let convert = |form: Result<ShortForm, String>| {
+            container::to_unpublished_workload(form.ok()?, &self.container, origin.to_owned())
+        };
+        self.forms().map(convert).collect::<Option<Vec<_>>>()?.into_iter().next()
     }
 
     fn name_settings(&self, engine: &EngineInfo) -> Option<NameSettings> {
@@ -267,7 +317,8 @@ impl Entry {
             },
             published: known.published.clone(),
             host_user: host_user.to_owned(),
-            unpublished: container::to_unpublished_workload(known, socket.origin(&known.name))
+            unpublished: self
+                .unpublished_workload(&socket.origin(&known.name))
                 .filter(|_| self.is_inspected)
                 .map(|workload| (socket.source, workload)),
         })
@@ -319,15 +370,25 @@ impl Entry {
         if let Some(message) = self.failure.as_ref().and_then(|failure| failure.message.as_ref()) {
             report(&format!("cannot inspect the container: {message}"));
         }
-        match self.is_inspected.then(|| container::to_workload(&container, origin.clone())) {
-            Some(Ok(workload)) => snapshot.workloads.push(workload),
-            // Docker reports no ports for a container without a process, which is not a mistake in its labels.
-            Some(Err(_)) if !container::has_process(&self.container.status) => return,
-            unusable => {
-                if let Some(Err(message)) = unusable.filter(|_| !container::offers_no_port(&container)) {
-                    report(&message);
+        if !self.is_inspected {
+            snapshot.unknown.insert(origin.clone());
+        }
+        let from_labels = self.labelled_form().map(|form| (form, container::to_workload(&container, origin.clone())));
+        let from_files = self.bound.iter().map(|bound| {
+            let workload = container::place(bound.form.clone(), &container, origin.clone());
+            (Ok(bound.form.clone()), workload.map_err(|problem| bound.explain(&problem)))
+        });
+        for (form, workload) in from_labels.into_iter().chain(from_files).filter(|_| self.is_inspected) {
+            match workload {
+                Ok(workload) => snapshot.workloads.push(workload),
+                // Docker reports no ports for a container without a process, which is not a mistake in its declaration.
+                Err(_) if !container::has_process(&self.container.status) => return,
+                Err(message) => {
+                    if !container::offers_no_port(form, &container) {
+                        report(&message);
+                    }
+                    snapshot.unknown.insert(origin.clone());
                 }
-                snapshot.unknown.insert(origin.clone());
             }
         }
         if container::state(&container) != WorkloadState::Stopped {

@@ -215,7 +215,10 @@ impl ContainerRequest {
         stopped.retain(|&workload| running().all(|container| container.workload != *workload));
         obstacles.extend(stopped.into_iter().map(|workload| format!("no container of {workload} is running")));
         let is_ready = |container: &ListedContainer| {
-            pods.iter().any(|&pod| belongs_to(pod, container) && Transition::Start.is_done(Some(pod), &container.run))
+            // Files can give a container several pods. One that terminates has lost its file.
+            let own =
+                pods.iter().filter(|&&pod| belongs_to(pod, container) && !Transition::Stop.is_done(Some(pod), ""));
+            own.clone().next().is_some() && own.clone().all(|&pod| Transition::Start.is_done(Some(pod), &container.run))
         };
         let unready = running().filter(|container| !is_ready(container));
         obstacles.extend(unready.map(|container| format!("{} has no ready pod", container.name)));

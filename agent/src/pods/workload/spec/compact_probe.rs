@@ -6,7 +6,10 @@ const SYNTAX: &str =
     "http:[PORT]/PATH, https:[PORT]/PATH, tcp:[PORT], half-open:[PORT], grpc:[PORT][/SERVICE] or exec:COMMAND";
 
 /// Parses one of the forms in [`SYNTAX`] into a probe as a workload file has it. The port defaults to `default_port`.
-pub(super) fn parse(value: &str, default_port: Option<u16>) -> Result<Value, String> {
+///
+/// # Errors
+/// Returns a one-line message if the value has none of the forms.
+pub fn parse(value: &str, default_port: Option<u16>) -> Result<Value, String> {
     let (handler, rest) = value.split_once(':').unwrap_or((value, ""));
     let port = |text: &str| match text.parse::<u16>() {
         _ if text.is_empty() => default_port

@@ -1,0 +1,4 @@
+//! What only Fairlead's own crates need. It is not offered to other programs, and may change in any release.
+
+pub use crate::pods::workload::containers::lookup::{FoundContainer, Reach, ReachablePort};
+pub use crate::pods::workload::spec::compact_probe::parse as parse_probe;
