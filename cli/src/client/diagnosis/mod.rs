@@ -2,6 +2,7 @@
 //!
 //! Each finding states its own severity, and whether it is incomplete or partial. [`health`] rates by those alone.
 
+pub mod app_label;
 pub mod check;
 pub mod findings;
 pub mod health;

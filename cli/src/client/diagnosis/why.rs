@@ -23,6 +23,7 @@ pub mod waiting;
 
 pub use facts::ServiceFacts;
 
+use crate::client::diagnosis::app_label;
 use crate::client::diagnosis::check::topic;
 use crate::client::diagnosis::findings::{Finding, Level};
 use crate::client::plural::counted;
@@ -94,6 +95,8 @@ pub fn check_backends(facts: &ServiceFacts) -> Vec<Finding> {
     }
     let mut findings = Vec::new();
     checks.check_pods(&mut findings);
+    let left_out = facts.pods.iter().filter_map(|pod| app_label::describe_left_out(service, pod));
+    findings.extend(app_label::evaluate(left_out.collect()));
     findings.extend(checks.check_manual_endpoint_readiness());
     findings.extend(replicas::check_replicas(facts, &checks.spec.selector));
     checks.check_target_ports(&mut findings);

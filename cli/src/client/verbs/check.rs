@@ -8,7 +8,7 @@ use crate::client::diagnosis::check::{
     render_sections, service_facts, tolerate_service_faults, topic,
 };
 use crate::client::diagnosis::findings::{Finding, Level, TextOrJson};
-use crate::client::diagnosis::policy;
+use crate::client::diagnosis::{app_label, policy};
 use crate::client::failure::Failure;
 use crate::client::installation::preflight::{self, Preview};
 use crate::client::local::{self, LocalNode};
@@ -190,6 +190,7 @@ async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Valu
         tokio::join!(node_facts::inspect(&servers, true), node_facts::test_paths(&servers, None), backends);
     let ((dataplanes, expected), status) = (inspection?, servers.status().await?);
     sections.extend(endpoints::evaluate(services, &backends));
+    sections.extend(app_label::section(service_facts::find_left_out(&servers, services).await));
     sections.extend(addresses::evaluate(services.iter()));
     let traffic = tests.evaluate_cluster(&services.iter().collect::<Vec<_>>(), &status.nodes);
     sections.extend((!traffic.is_empty()).then(|| Section::new("traffic", traffic)));

@@ -1,6 +1,7 @@
 //! Collects the facts for `check` about the Services: the objects, and whether they have a ready endpoint.
 
 use crate::client::connect::ServerPool;
+use crate::client::diagnosis::app_label::{self, APP_LABEL};
 use crate::client::diagnosis::check::addresses::{PROBING_POLL_INTERVAL, PROBING_TIMEOUT, is_probing};
 use crate::client::diagnosis::check::endpoints::{Backends, BackendsByService, services_with};
 use crate::client::diagnosis::paths::service_path;
@@ -70,6 +71,22 @@ pub async fn collect_backends(servers: &ServerPool, services: &[Service]) -> Res
     Ok(backends)
 }
 
+/// Describes the workloads that `services` lack only because they have no label `app`.
+pub async fn find_left_out(servers: &ServerPool, services: &[Service]) -> Result<Vec<String>, String> {
+    let by_app: Vec<&Service> = services.iter().filter(|service| app_label::selected_app(service).is_some()).collect();
+    let mut left_out = Vec::new();
+    if !by_app.is_empty() {
+        let request =
+            ListRequest { kind: Kind::Pod.into(), label_selector: format!("!{APP_LABEL}"), ..Default::default() };
+        let visit = |object: Object| {
+            let pod = object.as_pod();
+            left_out.extend(by_app.iter().filter_map(|service| app_label::describe_left_out(service, pod?)));
+        };
+        for_each_listed(servers, request, visit).await?;
+    }
+    Ok(left_out)
+}
+
 /// Returns false for a pod that has finished its work or is being deleted.
 fn should_serve(pod: &Pod) -> bool {
     pod.metadata.as_ref().is_some_and(|metadata| metadata.deletion_timestamp.is_empty())
@@ -77,9 +94,17 @@ fn should_serve(pod: &Pod) -> bool {
 }
 
 /// Passes every object of a kind that matches `fields` to `visit`, keeping one page in memory.
-async fn for_each(servers: &ServerPool, kind: Kind, fields: &str, mut visit: impl FnMut(Object)) -> Result<(), String> {
-    let mut request =
-        ListRequest { kind: kind.into(), field_selector: fields.to_owned(), limit: PAGE_SIZE, ..Default::default() };
+async fn for_each(servers: &ServerPool, kind: Kind, fields: &str, visit: impl FnMut(Object)) -> Result<(), String> {
+    let request = ListRequest { kind: kind.into(), field_selector: fields.to_owned(), ..Default::default() };
+    for_each_listed(servers, request, visit).await
+}
+
+async fn for_each_listed(
+    servers: &ServerPool,
+    mut request: ListRequest,
+    mut visit: impl FnMut(Object),
+) -> Result<(), String> {
+    request.limit = PAGE_SIZE;
     loop {
         let page = servers.list(request.clone()).await.map_err(|failure| failure.text())?;
         page.items.into_iter().for_each(&mut visit);
