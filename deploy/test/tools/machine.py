@@ -1,5 +1,7 @@
 """A host with its own name, files and processes, so that a recipe's commands run with their real paths."""
 
+import os
+import signal
 from pathlib import Path
 from typing import Any
 
@@ -80,6 +82,12 @@ class Machine(Host):
     def start(self, name: str, *command: object) -> Process:
         """Starts a program. Its log is named MACHINE-NAME."""
         return super().start(f"{self.name}-{name}", *command)
+
+    def stop(self, process: Process) -> None:
+        """Ends a program of this machine. `Process.stop` would end only nsenter, which passes no signal on."""
+        for child in Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split():
+            os.kill(int(child), signal.SIGTERM)
+        process.wait()
 
     def answers_dns(self) -> bool:
         query = ("+short", "+time=1", "+tries=1", f"@{NODE_DNS}", "kubernetes.default.svc.cluster.local")

@@ -1,8 +1,9 @@
-//! `expose port` and `expose unit`: registers a port of this host as a pod, and puts a Service in front of it.
+//! `expose port`, `unit` and `container`: registers a port of this host as a pod, and puts a Service in front of it.
 //!
 //! Each port has a pod of its own, which is declared in a workload file and so survives a reboot. The same name on
 //! several hosts gives one Service.
 
+use super::container::{self, ContainerPort};
 use super::local_service::ServiceWriter;
 use super::{ExposeArgs, parse_pairs, remove, workload_file};
 use crate::client::installation::hosts_client::{OwnIdentity, known_servers};
@@ -15,7 +16,8 @@ use crate::client::verbs::{DryRun, print_result};
 use crate::options::{GlobalOptions, read_small_file};
 use crate::system::{files, systemd};
 use anyhow::Context as _;
-use fairlead_agent::workload::exposure;
+use fairlead_agent::internal::{FoundContainer, Reach};
+use fairlead_agent::workload::{exposure, hold};
 use fairlead_proto::model::{DEFAULT_NAMESPACE, exposed};
 use fairlead_proto::v1::{ExposeRequest, ExposeResponse, Object, ServicePort, ServiceSpec, object};
 use fairlead_proto::{half_open, manifest};
@@ -31,12 +33,15 @@ pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// How often the port is tried, with growing pauses of 2.8 s in total.
 const LISTEN_ATTEMPTS: u32 = 8;
+/// How long a ready pod may stay so after its probe has changed, with the timing that `expose` writes.
+const PROBE_CHANGE_TIME: Duration = Duration::from_secs(4);
 
 /// What is exposed.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Source<'a> {
     Port(&'a str),
     Unit(&'a str),
+    Container(&'a str),
 }
 
 impl<'a> Source<'a> {
@@ -50,6 +55,7 @@ impl<'a> Source<'a> {
         match (kind, name) {
             ("port", port) => Some(Self::Port(port)),
             ("unit", unit) => Some(Self::Unit(unit)),
+            ("container", container) => Some(Self::Container(container)),
             (number, "") if number.parse::<u32>().is_ok() => Some(Self::Port(number)),
             (unit, "") if unit.ends_with(".service") => Some(Self::Unit(unit)),
             _ => None,
@@ -63,11 +69,14 @@ pub(super) struct Exposure {
     pub namespace: String,
     pub name: String,
     pub unit: Option<String>,
+    pub container: Option<String>,
+    /// The readiness probe, in the form that units use.
+    pub probe: Option<String>,
     pub hostname: Option<String>,
     /// The labels to set on the pod.
     pub labels: Map<String, Value>,
     pub priority: Option<i32>,
-    /// 0 if all ports of a unit are removed.
+    /// The port on which the program listens. 0 if all ports are removed, or if a container's is not known yet.
     pub local_port: u16,
     pub protocol: String,
 }
@@ -75,7 +84,7 @@ pub(super) struct Exposure {
 impl Exposure {
     fn new(source: &Source<'_>, args: &ExposeArgs, namespace: &str) -> anyhow::Result<Self> {
         let is_plain = args.files.filename.is_empty() && args.selector.is_none();
-        anyhow::ensure!(is_plain, "--filename and --selector do not apply to a local port or unit");
+        anyhow::ensure!(is_plain, "--filename and --selector do not apply to a local port, unit or container");
         let number = |text: &str| {
             text.parse::<u16>()
                 .ok()
@@ -92,8 +101,12 @@ impl Exposure {
             (Source::Unit(unit), Some(port)) => (Some(*unit), number(port)?),
             (Source::Unit(unit), None) if args.remove => (Some(*unit), 0),
             (Source::Unit(unit), None) => (Some(*unit), args.port.context("name the unit's port with --port")?),
+            (Source::Container(""), _) => anyhow::bail!("name the container, as in `fairlead expose container shop`"),
+            (Source::Container(_), Some(port)) => (None, number(port)?),
+            (Source::Container(_), None) => (None, args.port.filter(|_| !args.remove).unwrap_or(0)),
         };
-        let name = args.name.as_deref().or(unit.map(|unit| unit.trim_end_matches(".service")));
+        let container = if let Source::Container(container) = source { Some(*container) } else { None };
+        let name = args.name.as_deref().or(unit.map(|unit| unit.trim_end_matches(".service"))).or(container);
         let name = name.context("name the Service with --name")?;
         let is_name = fairlead_proto::convert::is_dns1123_label(name)
             && name.starts_with(|first: char| first.is_ascii_lowercase());
@@ -114,6 +127,8 @@ impl Exposure {
             namespace: namespace.into(),
             name: name.into(),
             unit: unit.map(Into::into),
+            container: container.map(Into::into),
+            probe: args.probe.clone(),
             local_port,
             protocol,
         })
@@ -123,6 +138,21 @@ impl Exposure {
     pub fn path(&self, directory: &Path, port_name: &str) -> PathBuf {
         let infix = if port_name == exposed::PORT_NAME { String::new() } else { format!(".{port_name}") };
         directory.join(format!("{}.{}{infix}{}", self.name, self.namespace, exposure::FILE_SUFFIX))
+    }
+
+    /// Takes the local port from the file of the Service's `port`, if that follows the same unit or container.
+    fn keep_local_port(&mut self, port: Option<u16>, spec: Option<&ServiceSpec>, directory: &Path) {
+        let ports = spec.iter().flat_map(|spec| &spec.ports).filter(|known| known.protocol == self.protocol);
+        let named = ports.filter(|known| port.is_none_or(|port| known.port == i32::from(port)));
+        let paths = named.map(|known| self.path(directory, exposed::pod_port_name(known)));
+        let is_same_program = |path: &PathBuf| {
+            let unit = read_workload(path).map(|workload| workload["systemd"].clone());
+            unit == Some(json!(self.unit)) && read_container(path) == self.container
+        };
+        let earlier: Vec<u16> = paths.filter(is_same_program).filter_map(|path| read_local_port(&path)).collect();
+        if let [only] = earlier[..] {
+            self.local_port = only;
+        }
     }
 
     /// Returns the Service's port for a command that names none. `exposed_here` returns the local port that this host
@@ -156,20 +186,29 @@ pub(super) fn spec_of(response: &ExposeResponse) -> Option<&ServiceSpec> {
     response.service.as_ref()?.spec.as_ref()
 }
 
-/// Returns the local port in a file that `expose` has written.
-pub(super) fn read_local_port(path: &Path) -> Option<u16> {
+/// Returns the workload in a file that `expose` has written.
+fn read_workload(path: &Path) -> Option<Value> {
     let text = read_small_file(path).ok().filter(|text| text.starts_with(EXPOSED_HEADER))?;
-    let workload = manifest::documents(&text).ok()?.into_iter().next()?;
-    workload["ports"][0]["port"].as_u64()?.try_into().ok()
+    manifest::documents(&text).ok()?.into_iter().next()
 }
 
-/// Runs `expose` for a local port or unit.
+/// Returns the local port in a file that `expose` has written.
+pub(super) fn read_local_port(path: &Path) -> Option<u16> {
+    read_workload(path)?["ports"][0]["port"].as_u64()?.try_into().ok()
+}
+
+/// Returns the container in a file that `expose` has written.
+pub(super) fn read_container(path: &Path) -> Option<String> {
+    read_workload(path)?["container"].as_str().map(str::to_owned)
+}
+
+/// Runs `expose` for a local port, unit or container.
 pub async fn run(global: &GlobalOptions, args: &ExposeArgs, source: &Source<'_>) -> anyhow::Result<()> {
     let session = global.session();
     let namespace = session.as_ref().map(|session| &session.namespace).ok().or(global.namespace.as_ref());
-    let exposure = Exposure::new(source, args, namespace.map_or(DEFAULT_NAMESPACE, String::as_str))?;
+    let mut exposure = Exposure::new(source, args, namespace.map_or(DEFAULT_NAMESPACE, String::as_str))?;
     let format = Format::parse(args.write.output.as_deref()).map_err(request_error)?;
-    if !args.remove {
+    if !args.remove && exposure.local_port != 0 {
         workload_file::render(&exposure, exposed::PORT_NAME, None)?;
     }
     require_root()?;
@@ -177,25 +216,31 @@ pub async fn run(global: &GlobalOptions, args: &ExposeArgs, source: &Source<'_>)
     let node = OwnIdentity::node(&installed, &known_servers(&installed))?;
     let node = node.context("this host is not a node; run `fairlead init` or `fairlead join` first")?;
     let session = if global.config.is_some() { Some(session.map_err(request_error)?) } else { session.ok() };
-    let writer = ServiceWriter { session, node: &node, exposure: &exposure, args };
     let directory = installed.agent.workloads_dir();
     if args.remove {
-        return remove::run(&writer, &directory).await;
+        return remove::run(&ServiceWriter { session, node: &node, exposure: &exposure, args }, &directory).await;
     }
     let cluster = node.describe().await?;
     let address = cluster.node_addresses.iter().find_map(|address| address.parse().ok());
     let address = address.context("this host's agent has not registered; see `systemctl status fairlead-agent`")?;
-    let is_serving = check_source(&exposure, address).await?;
-
     let before = node.expose(exposure.request(0)).await?;
+    let is_unit_probe = exposure.unit.is_some() && exposure.probe.is_some();
+    if args.target_port.is_none() && (is_unit_probe || exposure.container.is_some()) {
+        exposure.keep_local_port(args.port, spec_of(&before), &directory);
+    }
+    let endpoint = check_endpoint(&mut exposure, address, &installed.agent.data_dir()).await?;
+
+    let writer = ServiceWriter { session, node: &node, exposure: &exposure, args };
     let (port, port_name) = choose_port(&exposure, args.port, spec_of(&before), &directory);
     let path = exposure.path(&directory, &port_name);
     let earlier_port = read_local_port(&path);
+    let earlier_container = read_container(&path).filter(|earlier| Some(earlier) != exposure.container.as_ref());
     let is_free = !files::is_present(&path) || earlier_port.is_some();
     anyhow::ensure!(is_free, "{} exists already; choose another --name", path.display());
     let old_text = read_small_file(&path).ok();
     let text = workload_file::render(&exposure, &port_name, old_text.as_deref());
     let text = text.with_context(|| format!("{} is invalid, so nothing was changed", path.display()))?;
+    workload_file::check_probe_user(&text)?;
     let is_file_changed = old_text.as_ref() != Some(&text);
     let existing = exposure.manifest(before.clone());
     let has_port = spec_of(&before).is_some_and(|spec| exposed::find_port(spec, port, &exposure.protocol).is_some());
@@ -216,14 +261,20 @@ pub async fn run(global: &GlobalOptions, args: &ExposeArgs, source: &Source<'_>)
         let written = files::replace_keeping_access(&path, text.as_bytes());
         written.with_context(|| format!("failed to write {}", path.display()))?;
     }
-    let service = exposure.manifest(wait_until_ready(&node, &exposure, port, is_serving).await?);
+    let is_probe_changed = is_file_changed && old_text.is_some() && exposure.probe.is_some();
+    if is_probe_changed && endpoint.is_some() {
+        sleep(PROBE_CHANGE_TIME).await;
+    }
+    let service = exposure.manifest(wait_until_ready(&node, &exposure, port, endpoint).await?);
     let service = service.context("the Service was deleted")?;
-    let action = match (&existing, earlier_port) {
-        (None, _) => "exposed".to_owned(),
+    let action = match (&existing, earlier_port, earlier_container) {
+        (None, ..) => "exposed".to_owned(),
         _ if !has_port => format!("exposed on port {port} too"),
-        (_, Some(earlier)) if earlier != exposure.local_port => {
+        (.., Some(earlier)) => format!("exposed, and no longer uses this host's container {earlier}"),
+        (_, Some(earlier), _) if earlier != exposure.local_port => {
             format!("exposed with this host's port {} instead of {earlier}", exposure.local_port)
         }
+        _ if is_probe_changed => "exposed with the new probe".to_owned(),
         _ => "exposed on this host too".to_owned(),
     };
     let summary = describe_access(&service, port, &cluster.cluster_domain, address);
@@ -244,6 +295,34 @@ fn choose_port(exposure: &Exposure, flag: Option<u16>, spec: Option<&ServiceSpec
         Some(existing) => (port, exposed::pod_port_name(existing).to_owned()),
         None => (port, exposed::added_port_name(port, &exposure.protocol)),
     }
+}
+
+/// Fails if the exposure can never be an endpoint, and returns the endpoint's port if it can be one now. Sets the port of a
+/// container that has only one.
+async fn check_endpoint(
+    exposure: &mut Exposure,
+    node_address: IpAddr,
+    state_dir: &Path,
+) -> anyhow::Result<Option<u16>> {
+    if let Some(name) = &exposure.container {
+        let found = FoundContainer::request(&state_dir.join(hold::SOCKET), name).await?;
+        let named_port = Some(exposure.local_port).filter(|port| *port != 0);
+        let ContainerPort { inside, outside, address } =
+            container::locate(name, &found, named_port, &exposure.protocol)?;
+        exposure.local_port = inside;
+        if !found.is_running {
+            eprintln!("warning: {name} is not running; it gets traffic once it is");
+            return Ok(None);
+        }
+        if found.reach != Reach::HostNetwork {
+            let is_serving = exposure.protocol != "TCP" || listens_soon(address.unwrap_or(node_address), outside).await;
+            if !is_serving {
+                eprintln!("warning: port {inside} of {name} accepts no connections; it gets traffic once it does");
+            }
+            return Ok(is_serving.then_some(outside));
+        }
+    }
+    Ok(check_source(exposure, node_address).await?.then_some(exposure.local_port))
 }
 
 /// Fails if the port or unit can never be an endpoint, and returns whether it can be one now.
@@ -298,34 +377,36 @@ async fn listens_soon(ip: IpAddr, port: u16) -> bool {
     false
 }
 
-/// Returns whether the node is a ready endpoint of the Service's `port`, with the exposure's local port.
-fn is_ready(response: &ExposeResponse, exposure: &Exposure, port: i32) -> bool {
+/// Returns whether the node is a ready endpoint of the Service's `port`, at `endpoint_port`.
+fn is_ready(response: &ExposeResponse, exposure: &Exposure, port: i32, endpoint_port: u16) -> bool {
     let Some(port) = spec_of(response).and_then(|spec| exposed::find_port(spec, port, &exposure.protocol)) else {
         return false;
     };
     // Servers up to 0.3.0 list no ports.
     let is_unlisted = response.ready && response.ready_ports.is_empty();
-    let local_port = i32::from(exposure.local_port);
-    is_unlisted || response.ready_ports.iter().any(|ready| ready.name == port.name && ready.port == local_port)
+    let endpoint_port = i32::from(endpoint_port);
+    is_unlisted || response.ready_ports.iter().any(|ready| ready.name == port.name && ready.port == endpoint_port)
 }
 
 async fn wait_until_ready(
     node: &OwnIdentity,
     exposure: &Exposure,
     port: i32,
-    is_serving: bool,
+    endpoint_port: Option<u16>,
 ) -> anyhow::Result<ExposeResponse> {
     let deadline = Instant::now() + READY_TIMEOUT;
     let mut response = node.expose(exposure.request(0)).await?;
-    while is_serving && !is_ready(&response, exposure, port) {
+    while endpoint_port.is_some_and(|endpoint_port| !is_ready(&response, exposure, port, endpoint_port)) {
         let name = &exposure.name;
         if let Some(unit) = &exposure.unit {
             let is_active = systemd::Unit::read(unit)?.is_active();
             anyhow::ensure!(is_active, "service {name} exists, but {unit} has stopped; see `systemctl status {unit}`");
         }
+        let cause = exposure.probe.as_ref().map(|probe| format!(", and is none until the probe {probe} succeeds"));
+        let cause = cause.unwrap_or_default();
         anyhow::ensure!(
             Instant::now() < deadline,
-            "service {name} exists, but this host has not become an endpoint; see `fairlead why service/{name}`"
+            "service {name} exists, but this host has not become an endpoint{cause}; see `fairlead why service/{name}`"
         );
         sleep(POLL_INTERVAL).await;
         response = node.expose(exposure.request(0)).await?;
@@ -422,6 +503,11 @@ mod tests {
             ("unit web@1 --port 80", "pass --name"),
             ("unit web* --port 80 --name web", "web*"),
             ("unit nginx", "--port"),
+            ("unit nginx --port 80 --probe /healthz", "--probe /healthz is invalid: expected http:"),
+            ("port 80 --name web --probe http://localhost:80/up", "write http:80/up"),
+            ("container", "name the container"),
+            ("container shop_web_1 --port 80", "pass --name"),
+            ("container a/b --port 80 --name web", "not a container's name"),
             ("unit nginx --port 80 --priority -5000", "priority"),
             ("unit nginx --port 80 --pod-labels tier=a/b", "labels"),
             ("port 80 --name web --protocol icmp", "--protocol"),

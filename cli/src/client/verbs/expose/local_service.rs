@@ -1,5 +1,5 @@
-//! Writes the Service of `expose port` and `expose unit`: as the user if there is one, and otherwise as the node, which
-//! may write only plain ones.
+//! Writes the Service of `expose port`, `unit` and `container`: as the user if there is one, and otherwise as the node,
+//! which may write only plain ones.
 
 use super::ExposeArgs;
 use super::local::{Exposure, spec_of};

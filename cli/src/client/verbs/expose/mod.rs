@@ -1,5 +1,6 @@
 //! The `expose` command: creates a Service from a pod's labels or another object's selector.
 
+mod container;
 mod local;
 mod local_service;
 mod remove;
@@ -23,8 +24,8 @@ pub type Ports = Vec<Value>;
 /// Flags of `expose`.
 #[derive(Args, Debug)]
 pub struct ExposeArgs {
-    /// What to expose, as KIND NAME or KIND/NAME: a port or unit of this host (port 8080, unit nginx), or a
-    /// Deployment, StatefulSet, DaemonSet, pod or Service
+    /// What to expose, as KIND NAME or KIND/NAME: a port, unit or container of this host (port 8080, unit nginx,
+    /// container shop), or a Deployment, StatefulSet, DaemonSet, pod or Service
     #[arg(value_name = "KIND NAME")]
     target: Vec<String>,
     #[command(flatten)]
@@ -32,7 +33,8 @@ pub struct ExposeArgs {
     /// Port that the Service listens on [default: the exposed object's ports]
     #[arg(long)]
     port: Option<u16>,
-    /// Number or name of the pod port to send traffic to [default: the Service port]
+    /// Number or name of the pod port to send traffic to; for a container, the port inside it [default: the Service
+    /// port, or an exposed Service's target port]
     #[arg(long)]
     target_port: Option<String>,
     /// Protocol: TCP, UDP or SCTP [default: the exposed port's protocol, else TCP]
@@ -62,17 +64,22 @@ pub struct ExposeArgs {
     /// Session affinity: None or ClientIP [default: None]
     #[arg(long)]
     session_affinity: Option<String>,
-    /// Give this host's port or unit the DNS name HOSTNAME.SERVICE, and use it in SRV and PTR records
+    /// Readiness probe of this host's port, unit or container: http:[PORT]/PATH, https:[PORT]/PATH, tcp:[PORT],
+    /// half-open:[PORT], grpc:[PORT][/SERVICE] or exec:COMMAND [default: half-open: for a TCP port]
+    #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets mark optional parts in the help")]
+    #[arg(long)]
+    probe: Option<String>,
+    /// Give this host's port, unit or container the DNS name HOSTNAME.SERVICE, and use it in SRV and PTR records
     #[arg(long)]
     hostname: Option<String>,
-    /// Labels to set on the pod of this host's port or unit, as KEY=VALUE,…; a new pod also gets app=NAME
+    /// Labels to set on the pod of this host's port, unit or container, as KEY=VALUE,…; a new pod also gets app=NAME
     #[arg(long)]
     pod_labels: Option<String>,
-    /// Priority of this host's port or unit; with a lower one than the others, it is a backup [default: 0]
+    /// Priority of this host's port, unit or container; with a lower one than the others, it is a backup [default: 0]
     #[arg(long, allow_negative_numbers = true)]
     priority: Option<i32>,
-    /// Take this host's port or unit out of the Service again, or only its --port. A port that no other host exposes is
-    /// removed from the Service, and the Service with its last port
+    /// Take this host's port, unit or container out of the Service again, or only its --port. A port that no other host
+    /// exposes is removed from the Service, and the Service with its last port
     #[arg(long)]
     remove: bool,
     #[command(flatten)]
@@ -107,13 +114,19 @@ pub async fn run(global: &GlobalOptions, args: &ExposeArgs) -> Result<(), Failur
         return local::run(global, args, &source).await.map_err(crate::client::installation::command_failure);
     }
     if args.remove {
-        return Err(Failure::local("--remove is only for a port or unit of this host; use `fairlead delete service`"));
+        return Err(Failure::local(
+            "--remove is only for a port, unit or container of this host; use `fairlead delete service`",
+        ));
     }
     if args.hostname.is_some() {
-        return Err(Failure::local("--hostname is only for a port or unit of this host; set the pod's spec.hostname"));
+        return Err(Failure::local(
+            "--hostname is only for a port, unit or container of this host; set the pod's spec.hostname",
+        ));
     }
-    if args.pod_labels.is_some() || args.priority.is_some() {
-        return Err(Failure::local("--pod-labels and --priority are only for a port or unit of this host"));
+    if args.pod_labels.is_some() || args.priority.is_some() || args.probe.is_some() {
+        return Err(Failure::local(
+            "--pod-labels, --priority and --probe are only for a port, unit or container of this host",
+        ));
     }
     let targets = Targets::parse(&args.target)?;
     if args.files.filename.is_empty() && targets.is_empty() {
@@ -198,56 +211,82 @@ fn build_service(object: &DisplayObject, args: &ExposeArgs) -> Result<Value, Fai
         metadata["labels"] = Value::Object(labels);
     }
     let mut spec = json!({"selector": selector});
-    let ports = build_ports(object, args);
+    let ports = build_ports(object, args)?;
     if ports.is_empty() && args.cluster_ip.as_deref() != Some(CLUSTER_IP_NONE) {
         return Err(Failure::local("couldn't find port via --port flag or introspection"));
     }
     if !ports.is_empty() {
         spec["ports"] = Value::Array(ports);
     }
+    // The pods of a Service may have addresses only in its families. An address that a flag names decides for itself.
+    let has_own_address = args.cluster_ip.as_deref().is_some_and(|address| address != CLUSTER_IP_NONE);
+    if object.resource.kind == Kind::Service && !has_own_address && args.kind.as_deref() != Some("ExternalName") {
+        for field in ["ipFamilies", "ipFamilyPolicy"] {
+            if let Some(inherited) = value["spec"].get(field) {
+                spec[field] = inherited.clone();
+            }
+        }
+    }
     args.set_spec_fields(&mut spec);
     Ok(json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": spec}))
 }
 
+/// A port of the exposed object.
+#[derive(Clone)]
+struct ObjectPort {
+    number: i64,
+    protocol: String,
+    /// The number or name of the pods' port behind it.
+    target: Value,
+}
+
+fn object_ports(object: &DisplayObject) -> Vec<ObjectPort> {
+    let read = |port: &Value, number_field: &str| {
+        let number = i64_at(port, number_field);
+        let target = port.get("targetPort").cloned().unwrap_or(number.into());
+        ObjectPort { number, protocol: protocol_or_default(port), target }
+    };
+    if object.resource.kind == Kind::Service {
+        return array_at(&object.value, "/spec/ports").iter().map(|port| read(port, "/port")).collect();
+    }
+    let mut pod = object.value.pointer("/spec/template").unwrap_or(&object.value).clone();
+    // Replicas have the inner port in common, but not the host port.
+    manifest::restore_container_ports(&mut pod);
+    let containers = array_at(&pod, "/spec/containers").iter();
+    containers.flat_map(|container| array_at(container, "/ports")).map(|port| read(port, "/containerPort")).collect()
+}
+
 /// Builds the Service's ports from `--port` if it is set, or else from the object's ports.
-fn build_ports(object: &DisplayObject, args: &ExposeArgs) -> Ports {
-    let object_ports: Vec<(i64, String)> = match object.resource.kind {
-        Kind::Pod | Kind::Deployment | Kind::StatefulSet | Kind::DaemonSet => {
-            let mut pod = object.value.pointer("/spec/template").unwrap_or(&object.value).clone();
-            // Replicas have the inner port in common, but not the host port.
-            manifest::restore_container_ports(&mut pod);
-            let containers = array_at(&pod, "/spec/containers").iter();
-            containers
-                .flat_map(|container| array_at(container, "/ports"))
-                .map(|port| (i64_at(port, "/containerPort"), protocol_or_default(port)))
-                .collect()
-        }
-        _ => array_at(&object.value, "/spec/ports")
-            .iter()
-            .map(|port| (i64_at(port, "/port"), protocol_or_default(port)))
-            .collect(),
-    };
-    let selected: Vec<(i64, String)> = match args.port {
-        Some(port) => {
-            let matching_protocol = object_ports
-                .iter()
-                .find(|(number, _)| *number == i64::from(port))
-                .map(|(_, protocol)| protocol.clone());
-            vec![(port.into(), matching_protocol.unwrap_or_else(|| "TCP".to_owned()))]
-        }
-        None => object_ports,
-    };
+fn build_ports(object: &DisplayObject, args: &ExposeArgs) -> Result<Ports, Failure> {
+    let mut selected = object_ports(object);
+    let protocol = args.protocol.as_deref().map(str::to_uppercase);
+    // A Service's own port says nothing about where its pods listen, so only its target ports will do.
+    let needs_target = object.resource.kind == Kind::Service && args.target_port.is_none() && !selected.is_empty();
+    let no_target = || Failure::local("the exposed Service has no such port; name the pods' port with --target-port");
+    if needs_target && let Some(protocol) = &protocol {
+        selected.retain(|port| port.protocol == *protocol);
+        selected.first().ok_or_else(no_target)?;
+    }
+    if let Some(number) = args.port.map(i64::from) {
+        let port = match (selected.iter().find(|port| port.number == number), selected.as_slice()) {
+            (Some(same), _) => same.clone(),
+            (None, [only]) if needs_target => ObjectPort { number, ..only.clone() },
+            (None, _) if needs_target => return Err(no_target()),
+            (None, _) => ObjectPort { number, protocol: "TCP".to_owned(), target: number.into() },
+        };
+        selected = vec![port];
+    }
     let needs_names = selected.len() > 1;
-    let render = |(index, (number, protocol)): (usize, &(i64, String))| {
-        let target = args.target_port.as_deref().map_or(Value::from(*number), port_value);
-        let protocol = args.protocol.clone().unwrap_or_else(|| protocol.clone()).to_uppercase();
-        let mut port = json!({"port": number, "protocol": protocol, "targetPort": target});
+    let render = |(index, known): (usize, ObjectPort)| {
+        let target = args.target_port.as_deref().map_or(known.target, port_value);
+        let protocol = protocol.clone().unwrap_or(known.protocol);
+        let mut port = json!({"port": known.number, "protocol": protocol, "targetPort": target});
         if needs_names {
             port["name"] = format!("port-{}", index + 1).into();
         }
         port
     };
-    selected.iter().enumerate().map(render).collect()
+    Ok(selected.into_iter().enumerate().map(render).collect())
 }
 
 fn protocol_or_default(port: &Value) -> String {
@@ -334,6 +373,34 @@ mod tests {
             value["spec"]["ports"][1],
             json!({"name": "port-2", "port": 53, "protocol": "UDP", "targetPort": 53})
         );
+    }
+
+    #[test]
+    fn new_service_sends_to_the_target_ports_of_the_exposed_one() {
+        let service = |ports: Value| {
+            let spec = json!({"selector": {"app": "web"}, "ports": ports, "ipFamilies": ["IPv6"]});
+            DisplayObject { resource: &SERVICES, value: json!({"metadata": {"name": "web"}, "spec": spec}) }
+        };
+        let single = service(json!([{"port": 80, "targetPort": "exposed"}]));
+        let several =
+            service(json!([{"port": 53, "targetPort": 5300}, {"port": 53, "protocol": "UDP", "targetPort": "dns"},
+            {"port": 80}]));
+        for (object, flags, expected) in [
+            (&single, &["--type=NodePort"][..], json!(["exposed"])),
+            (&single, &["--port=8080"], json!(["exposed"])),
+            (&single, &["--target-port=81"], json!([81])),
+            (&several, &[], json!([5300, "dns", 80])),
+            (&several, &["--port=53", "--protocol=udp"], json!(["dns"])),
+            (&several, &["--protocol=UDP"], json!(["dns"])),
+            (&several, &["--port=81", "--target-port=80"], json!([80])),
+        ] {
+            let built = expose_with_flags(object, flags).unwrap();
+            let targets: Value =
+                array_at(&built, "/spec/ports").iter().map(|port| port["targetPort"].clone()).collect();
+            assert_eq!((targets, &built["spec"]["ipFamilies"]), (expected, &json!(["IPv6"])), "{flags:?}");
+        }
+        assert!(expose_with_flags(&several, &["--port=81"]).unwrap_err().text().contains("--target-port"));
+        assert!(expose_with_flags(&single, &["--protocol=UDP"]).unwrap_err().text().contains("--target-port"));
     }
 
     #[test]

@@ -1,6 +1,6 @@
 //! `expose --remove`: takes this host out of a Service, and removes the ports that no host is left for.
 
-use super::local::{POLL_INTERVAL, READY_TIMEOUT, read_local_port, spec_of};
+use super::local::{POLL_INTERVAL, READY_TIMEOUT, read_container, read_local_port, spec_of};
 use super::local_service::ServiceWriter;
 use crate::client::installation::Steps;
 use crate::client::verbs::DryRun;
@@ -22,7 +22,9 @@ pub(super) async fn run(writer: &ServiceWriter<'_>, directory: &Path) -> anyhow:
         (None, 0) => true,
         (None, local) => port.protocol == exposure.protocol && read_local_port(&path_of(port)) == Some(local),
     };
-    let ports: Vec<&ServicePort> = spec_of(&before).iter().flat_map(|spec| &spec.ports).filter(is_named).collect();
+    let mut ports: Vec<&ServicePort> = spec_of(&before).iter().flat_map(|spec| &spec.ports).filter(is_named).collect();
+    let has_container = |path: &Path| exposure.container.is_none() || read_container(path) == exposure.container;
+    ports.retain(|port| read_local_port(&path_of(port)).is_none() || has_container(&path_of(port)));
     let mut paths: Vec<PathBuf> = ports.iter().map(|port| path_of(port)).collect();
     if before.service.is_none() {
         let prefix = format!("{name}.{}.", exposure.namespace);
@@ -30,7 +32,7 @@ pub(super) async fn run(writer: &ServiceWriter<'_>, directory: &Path) -> anyhow:
         paths = files::entries(directory);
         paths.retain(|path| path.file_name().is_some_and(|file| is_of_service(&file.to_string_lossy())));
     }
-    paths.retain(|path| read_local_port(path).is_some());
+    paths.retain(|path| read_local_port(path).is_some() && has_container(path));
     // An interrupted command has deleted the file, and left the port.
     let has_unused_port = ports.iter().any(|port| before.unused_ports.contains(port));
     anyhow::ensure!(!paths.is_empty() || has_unused_port, "this host exposes no such port in service {name}");
