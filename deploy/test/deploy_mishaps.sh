@@ -199,11 +199,39 @@ mishap_nat() {
   held "hosts join it at its public address"
 }
 
+network_settings() { on "$1" 'sysctl -a 2> /dev/null | grep -e "\.forwarding " -e tcp_be_liberal'; }
+run_of_pod() { on "$1" "fairlead get pod $2 -o 'jsonpath={.metadata.annotations.workload\.fairlead\.io/run}'" 2> /dev/null; }
+has_another_run() { run_of_pod "$1" "$2" | grep -qvxF "$3"; }
+
+# The test hosts are system containers, in which the agent's sandbox shows another boot ID than a shell.
+mishap_container() {
+  local first_run
+  step "a system container reboots and leaves"
+  succeeds flh1 'fairlead init && fairlead expose port 8080 --name web --port 80'
+  first_run=$(run_of_pod flh1 web-flh1)
+  [ -n "$first_run" ] || fail "the pod has no run ID"
+  succeeds flh1 'systemctl daemon-reexec && systemctl restart fairlead-agent && fairlead wait service/web --for=programmed'
+  [ "$(run_of_pod flh1 web-flh1)" = "$first_run" ] || fail "a restart of systemd or of the agent counts as a boot"
+  $hosts shutdown flh1
+  boot_host flh1
+  within 60 "the agent does not notice the boot" has_another_run flh1 web-flh1 "$first_run"
+  leaves flh1 --force
+
+  succeeds flh1 'sysctl -w net.ipv4.ip_forward=0 net.netfilter.nf_conntrack_tcp_be_liberal=0'
+  host_state flh1 > "$run/provided-flh1"
+  network_settings flh1 > "$run/settings"
+  succeeds flh1 'fairlead init && fairlead expose port 8080 --name web --port 80'
+  within 30 "the agent does not turn forwarding on" on flh1 'grep -qx 1 /proc/sys/net/ipv4/conf/eth0/forwarding'
+  leaves flh1 --force
+  network_settings flh1 | diff "$run/settings" - || fail "leave has not restored the host's settings"
+  held "its pods get a new run, and forwarding is off again"
+}
+
 phase_mishaps() {
   local mishap
   provide flh1 lone
   provide flh2 package
   provide flh3 linked
-  for mishap in ${MISHAPS:-environment leader server_off wipe power disk rotation ipv6 trial nat}; do "mishap_$mishap"; done
+  for mishap in ${MISHAPS:-environment leader server_off wipe power disk rotation ipv6 trial nat container}; do "mishap_$mishap"; done
   withdraw flh1 flh2 flh3
 }

@@ -187,6 +187,8 @@ pub enum Disguise {
     /// Its probes pass again, while no server can record that. It poses as terminating, and so ranks before the
     /// endpoints on silent hosts.
     Recovered,
+    /// Its pod has not passed its probes since this node's host booted. It poses as unready.
+    Unproven,
 }
 
 impl Disguise {
@@ -204,7 +206,7 @@ impl Disguise {
                 ..endpoint
             },
             // Without `serving`, its UDP and SCTP flows are deleted. They might otherwise never end.
-            Self::Released => Endpoint { ready: false, serving: false, weight: Some(0), ..endpoint },
+            Self::Released | Self::Unproven => Endpoint { ready: false, serving: false, weight: Some(0), ..endpoint },
             Self::Ejected => Endpoint { weight: Some(0), ..endpoint },
             Self::EjectedLastLocal | Self::Recovered => {
                 Endpoint { ready: false, serving: true, terminating: true, ..endpoint }

@@ -164,6 +164,9 @@ pub fn stale_flows(old: &Bindings, new: &Bindings, family: Family, facts: &NodeF
 /// `new` translated to an endpoint that it no longer has.
 ///
 /// [`stale_flows`] can miss these, because draining endpoints do not appear in the kernel's rules.
+///
+/// Also returns the untranslated flows to a TCP frontend whose endpoints are all unready, as they are at boot. The SYNs
+/// that their clients repeat would miss the rules that let a client wait.
 #[must_use]
 pub fn stray_flows(new: &Bindings, family: Family, facts: &NodeFacts) -> Vec<FlowSelector> {
     let selectors_for = |(frontend, endpoints): (&Frontend, &FrontendEndpoints)| {
@@ -171,7 +174,13 @@ pub fn stray_flows(new: &Bindings, family: Family, facts: &NodeFacts) -> Vec<Flo
         let frontends = resolve_frontend(*frontend, family, facts).collect::<Vec<_>>();
         frontends.into_iter().map(move |frontend| FlowSelector { family, frontend, answered: answered.clone() })
     };
-    new.iter().flat_map(selectors_for).collect()
+    let is_unready = |(frontend, endpoints): &(&Frontend, &FrontendEndpoints)| {
+        let has_tcp_address = frontend.protocol == Protocol::Tcp && frontend.address.is_some();
+        has_tcp_address && !endpoints.serves && !endpoints.living.is_empty()
+    };
+    let untranslated =
+        |(&frontend, _): (&Frontend, _)| FlowSelector { family, frontend, answered: ReplySource::Itself };
+    new.iter().flat_map(selectors_for).chain(new.iter().filter(is_unready).map(untranslated)).collect()
 }
 
 /// Expands a frontend into frontends with concrete addresses. A NodePort yields one for each node address.

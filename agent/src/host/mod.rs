@@ -10,6 +10,7 @@
 //!
 //! May use `runtime`, `packet` and `kernel`.
 
+pub(crate) mod boot;
 mod bridges;
 pub mod conditions;
 mod conntrack_table;
@@ -236,6 +237,25 @@ pub fn read_firewall() -> Result<ruleset::Ruleset, String> {
     let skipped_chain_prefix = "KUBE";
     let rules = firewall::programs::read_rules(includes_nat, skipped_chain_prefix)?;
     Ok(rules.all)
+}
+
+/// What the agent knows about the host's boot when it starts.
+pub(crate) struct BootStatus {
+    /// Stays the same until the next boot, also across an upgrade.
+    pub name: String,
+    /// Whether the saved view is from before this boot, so that it says nothing true about the node's own pods.
+    pub is_view_older: bool,
+}
+
+/// Records the current boot. `saved_revision` is that of the saved view. Blocks, and must be the agent's first use of
+/// the record.
+pub(crate) fn record_boot(state_dir: &Path, saved_revision: u64) -> BootStatus {
+    let mut record = Record::load(state_dir);
+    let is_view_older = record.note_saved_view(saved_revision);
+    if let Err(error) = record.save(state_dir) {
+        tracing::warn!(%error, "cannot record the host's boot");
+    }
+    BootStatus { name: record.boot_name().to_owned(), is_view_older }
 }
 
 /// Records the IPVS sysctls that are about to be changed, so that [`clean`] can restore them. Blocks.

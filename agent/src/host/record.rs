@@ -3,6 +3,7 @@
 //! It records the host settings that the agent changed, so that a later run can distinguish them from an
 //! administrator's and `agent cleanup` can undo them. It also stores the last known published ports and topology.
 
+use crate::host::boot::Boot;
 use crate::host::forwarding::EnabledForwarding;
 use crate::host::topology::Learned;
 use crate::plan::published::PublishedPort;
@@ -21,7 +22,16 @@ const MAX_BYTES: u64 = 64 << 20;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
+    /// The fields of the [`Boot`] in which the file was written.
     boot_id: String,
+    container_start: String,
+    /// The name that the agent first gave to that boot. Workloads in files have it as their run ID.
+    boot_name: String,
+    /// Whether the file that was loaded is from an earlier boot.
+    #[serde(skip)]
+    has_rebooted: bool,
+    /// The revision of the view that an earlier boot has left, if there was one.
+    revision_before_boot: Option<u64>,
     /// The advertised addresses that were ever assigned to an interface. Distinguishes a removed address from one
     /// behind NAT.
     pub assigned: BTreeSet<IpAddr>,
@@ -51,14 +61,44 @@ impl Record {
     /// Reads the file. A missing or damaged one gives an empty record, and damage is logged.
     #[must_use]
     pub fn load(directory: &Path) -> Self {
-        let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id").unwrap_or_default().trim().to_owned();
         let record = Self::read(&directory.join(FILE)).unwrap_or_else(|error| {
             if error.kind() != io::ErrorKind::NotFound {
                 tracing::error!(file = FILE, %error, "cannot read which host settings the agent changed");
             }
             Self::default()
         });
-        if record.boot_id == boot_id { record } else { Self { boot_id, assigned: record.assigned, ..Self::default() } }
+        record.continue_in(Boot::current())
+    }
+
+    /// Returns what is still true in `boot`.
+    fn continue_in(self, boot: Boot) -> Self {
+        let written_in = Boot { id: self.boot_id.clone(), container_start: self.container_start.clone() };
+        if written_in.is_same_as(&boot) {
+            // Releases before 0.6.0 used the ID. Another name would make an upgrade replace their pods.
+            let boot_name = if self.boot_name.is_empty() { written_in.id } else { self.boot_name };
+            return Self { boot_name, container_start: boot.container_start, ..self };
+        }
+        Self {
+            boot_name: boot.name(),
+            boot_id: boot.id,
+            container_start: boot.container_start,
+            has_rebooted: written_in != Boot::default(),
+            assigned: self.assigned,
+            ..Self::default()
+        }
+    }
+
+    pub(super) fn boot_name(&self) -> &str {
+        &self.boot_name
+    }
+
+    /// Returns whether the saved view, which has this revision, is from before the boot. That stays so across restarts
+    /// of the agent, until a server has sent a newer one.
+    pub(super) fn note_saved_view(&mut self, revision: u64) -> bool {
+        if std::mem::take(&mut self.has_rebooted) {
+            self.revision_before_boot = Some(revision);
+        }
+        self.revision_before_boot == Some(revision)
     }
 
     fn read(path: &Path) -> io::Result<Self> {
@@ -98,8 +138,35 @@ mod tests {
         let record = Record { assigned, conntrack_liberal: true, ..Record::load(directory.path()) };
         record.save(directory.path()).unwrap();
         assert_eq!(Record::load(directory.path()), record);
-        Record { boot_id: "earlier".into(), ..record.clone() }.save(directory.path()).unwrap();
-        assert_eq!(Record::load(directory.path()), Record { conntrack_liberal: false, ..record });
+        let earlier = Record { boot_id: "earlier".into(), container_start: String::new(), ..record.clone() };
+        earlier.save(directory.path()).unwrap();
+        assert_eq!(Record::load(directory.path()), Record { conntrack_liberal: false, has_rebooted: true, ..record });
+    }
+
+    fn in_container(id: &str, container_start: &str) -> Boot {
+        Boot { id: id.into(), container_start: container_start.into() }
+    }
+
+    #[test]
+    fn upgrade_in_a_container_keeps_the_settings_and_shows_them_to_a_shell() {
+        let released: Record = serde_json::from_str(r#"{"boot_id": "kernel", "conntrack_liberal": true}"#).unwrap();
+        let upgraded = released.continue_in(in_container("kernel", "1.0"));
+        assert_eq!(upgraded.boot_name(), "kernel");
+        assert!(upgraded.clone().continue_in(in_container("container", "1.0")).conntrack_liberal);
+        let rebooted = upgraded.continue_in(in_container("kernel", "2.0"));
+        assert!(!rebooted.conntrack_liberal);
+        assert_eq!(rebooted.boot_name(), "kernel-2.0");
+    }
+
+    #[test]
+    fn view_is_older_than_the_boot_until_it_changes() {
+        let mut first = Record::default().continue_in(in_container("kernel", "1.0"));
+        assert!(!first.note_saved_view(7), "a missing file is no sign of a reboot");
+        let mut rebooted = first.continue_in(in_container("kernel", "2.0"));
+        assert!(rebooted.note_saved_view(7));
+        let mut restarted = rebooted.continue_in(in_container("kernel", "2.0"));
+        assert!(restarted.note_saved_view(7));
+        assert!(!restarted.note_saved_view(8));
     }
 
     #[test]

@@ -82,6 +82,7 @@ async fn start(config: Config, options: RunOptions, cancel: CancellationToken) -
 
     let mode = modes::resolve(config.mode, config.netns.clone()).await?;
     let (store, loaded) = ViewStore::open(&config.state_dir)?;
+    let boot = host::record_boot(&config.state_dir, loaded.view.revision);
     let certificate = Arc::new(NodeCertificate::open(&config)?);
     certificate.set_servers(sync::merge_servers(&config.servers, &loaded.cluster.servers));
     let mut tasks = Tasks::new(cancel.clone());
@@ -108,6 +109,7 @@ async fn start(config: Config, options: RunOptions, cancel: CancellationToken) -
         options,
         store,
         loaded,
+        boot,
         facts,
         node_ip,
         other_node_ip,

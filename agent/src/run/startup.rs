@@ -6,6 +6,7 @@
 
 use super::context::Context;
 use super::{failover, modes, node_ips, pod_network, policy, workloads};
+use crate::cluster::view::after_boot::AfterBoot;
 use crate::cluster::view::shared::{ClusterFacts, SharedView};
 use crate::cluster::view::store::{SavedState, ViewStore};
 use crate::config::{Config, RunOptions};
@@ -13,7 +14,7 @@ use crate::diagnostics::inspect::{Inspector, WithInventory};
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::error::AgentError;
 use crate::failover::shutdown::{self, StopHandle};
-use crate::host::{self, DnsAddress, Host};
+use crate::host::{self, BootStatus, DnsAddress, Host};
 use crate::kernel::Kernel;
 use crate::kernel::keeper::Inventory;
 use crate::kernel::keeper::keep_strays_out;
@@ -55,6 +56,7 @@ pub(super) struct Startup {
     pub store: ViewStore,
     /// What the last run saved in `store`.
     pub loaded: SavedState,
+    pub boot: BootStatus,
     pub facts: NodeFacts,
     pub node_ip: IpAddr,
     /// The node's address in the other IP family.
@@ -89,7 +91,8 @@ impl Startup {
         tracing::info!(node = config.node_name, mode, %node_ip, revision = loaded.view.revision, "starting agent");
 
         // The view starts as the saved one, so the node works without a server.
-        let shared = Arc::new(SharedView::new(loaded.view, ClusterFacts::from(&facts)));
+        let after_boot = self.boot.is_view_older.then(|| AfterBoot::new(&loaded.view, &facts.node_name));
+        let shared = Arc::new(SharedView::new(loaded.view, ClusterFacts::from(&facts)).with_after_boot(after_boot));
         shared.set_patience(&loaded.cluster);
         let (progress_tx, progress) = watch::channel(Progress::default());
         let status = config.standing.clone();
@@ -133,7 +136,7 @@ impl Startup {
                 .with_host(host.node_ip.clone(), host.report.clone())
                 .with_other_node_ip(other_node_ip.subscribe())
                 .with_failover(failover);
-        let (sync, discovery) = workloads::start(&context, sync, engines, &mut tasks)?;
+        let (sync, discovery) = workloads::start(&context, sync, engines, self.boot.name, &mut tasks)?;
         let sync = sync.with_policy(policy::start(&context, &discovery, &mut tasks).await);
 
         // The remaining tasks need only a few of its parts.

@@ -30,6 +30,7 @@ pub(super) fn start(
     context: &Context,
     sync: SyncClient,
     engines: EngineLink,
+    boot_name: String,
     tasks: &mut Tasks,
 ) -> Result<(SyncClient, Discovery), AgentError> {
     let Context { config, shared, host, cancel, .. } = context;
@@ -61,7 +62,7 @@ pub(super) fn start(
         state_dir: config.state_dir.clone(),
         network: controller.subscribe_network(),
     });
-    let workloads = workloads.with_engines(engines.clone(), container_host);
+    let workloads = workloads.with_engines(engines.clone(), container_host).with_boot_name(boot_name);
     let report_denials = permission::report(engines.inventories.subscribe(), host.reporter());
     let until_cancelled = cancel.clone().run_until_cancelled_owned(report_denials);
     tasks.spawn_infallible("engine permissions", async move { until_cancelled.await.unwrap_or(()) });

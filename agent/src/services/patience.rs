@@ -2,13 +2,17 @@
 //!
 //! The kernel times a frontend's refusals itself, so retries and waiting go on while the agent is stopped. Its clock
 //! starts only with a client, however. A Service that has had no endpoint for its whole wait therefore stops waiting here.
+//!
+//! [After a boot](crate::cluster::view::after_boot), the Services of the node's own pods wait too.
 
+use crate::cluster::view::after_boot::{self, AfterBoot};
 use crate::cluster::view::shared::{SharedView, Subscription};
 use crate::cluster::view::subscription::Interest;
 use crate::kernel::linux::{in_namespace, spawn_in_namespace};
 use crate::plan::internal::{EndpointState, FrontendPatience, Patience, Rank, unusual_patience};
 use crate::plan::{Family, NodeFacts};
 use crate::services::shared_table::{RetryScope, SharedTable, installed_waiting};
+use fairlead_proto::model::annotations::internal::WAIT_FOR_ENDPOINT;
 use fairlead_proto::tasks::Tasks;
 use fairlead_proto::view::{NamespacedName, ServiceView};
 use std::collections::{BTreeMap, BTreeSet};
@@ -20,6 +24,15 @@ use tokio_util::sync::CancellationToken;
 
 /// The shortest time between two looks at the view, so that a series of updates costs few of them.
 const VIEW_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Returns the TCP frontends of a Service, with the patience that they have after a boot.
+fn patience_after_boot(service: &ServiceView, facts: &NodeFacts) -> Vec<FrontendPatience> {
+    let mut item = service.item();
+    // Any wait makes all frontends unusual. The annotation cannot express one of this length.
+    item.annotations.insert(WAIT_FOR_ENDPOINT.to_owned(), "1s".to_owned());
+    let patience = Patience::Wait(u32::try_from(after_boot::WAIT.as_secs()).unwrap_or(u32::MAX));
+    unusual_patience(&item, facts).into_iter().map(|unusual| FrontendPatience { patience, ..unusual }).collect()
+}
 
 /// The Services that have frontends with an unusual patience. Pure; callers pass the time.
 #[derive(Default)]
@@ -43,6 +56,17 @@ impl UnusualServices {
     /// Records a Service or its deletion, and returns whether the scopes may have changed.
     fn update(&mut self, name: NamespacedName, service: Option<&ServiceView>, facts: &NodeFacts, now: Instant) -> bool {
         let frontends = service.map(|service| unusual_patience(&service.item(), facts)).unwrap_or_default();
+        self.set(name, service, frontends, now)
+    }
+
+    /// Like [`Self::update`], with the given unusual `frontends`.
+    fn set(
+        &mut self,
+        name: NamespacedName,
+        service: Option<&ServiceView>,
+        frontends: Vec<FrontendPatience>,
+        now: Instant,
+    ) -> bool {
         let Some(service) = service.filter(|_| !frontends.is_empty()) else {
             return self.0.remove(&name).is_some();
         };
@@ -109,8 +133,11 @@ pub(crate) struct Context {
 /// Sets the scopes of the saved view, so that a restarted agent's first table has them, and starts the task.
 pub(crate) fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) {
     let changes = context.shared.follow(Interest::Services);
-    let mut follower = Follower { context, changes, services: UnusualServices::default(), next_end_of_wait: None };
+    let after_boot = context.shared.after_boot.clone().map(|boot| (boot, Instant::now() + after_boot::WAIT));
+    let services = UnusualServices::default();
+    let mut follower = Follower { context, changes, services, next_end_of_wait: None, after_boot };
     follower.resume();
+    follower.install_after_boot();
     let cancel = cancel.clone();
     tasks.spawn_infallible("patience", async move {
         cancel.run_until_cancelled(follower.run()).await;
@@ -122,12 +149,15 @@ struct Follower {
     changes: Subscription,
     services: UnusualServices,
     next_end_of_wait: Option<Instant>,
+    /// Set until the given time, if the host has booted.
+    after_boot: Option<(Arc<AfterBoot>, Instant)>,
 }
 
 impl Follower {
     async fn run(mut self) {
         loop {
-            match self.next_end_of_wait {
+            let end_of_boot = self.after_boot.as_ref().map(|(_, end)| *end);
+            match self.next_end_of_wait.into_iter().chain(end_of_boot).min() {
                 Some(end) => drop(tokio::time::timeout_at(end.into(), self.changes.changed()).await),
                 None => self.changes.changed().await,
             }
@@ -150,6 +180,24 @@ impl Follower {
         self.set_scopes(now);
     }
 
+    /// Installs the waits that follow a boot. They must precede the data plane's first rules, which would refuse. Blocks.
+    fn install_after_boot(&self) {
+        let Some((boot, _)) = self.after_boot.as_ref().filter(|(boot, _)| !boot.endpoints.is_empty()) else { return };
+        let table = &self.context.shared_table;
+        for family in Family::ALL {
+            if self.services.scope(family, Instant::now()).waiting.is_empty() {
+                continue;
+            }
+            let installed = in_namespace(self.context.namespace.as_deref(), || table.sync(family));
+            if !matches!(installed, Ok(Ok(()))) || !table.has_retries(family) {
+                tracing::warn!(
+                    "connections cannot wait for this node's pods, which may get some before their probes pass"
+                );
+                boot.set_unable_to_wait();
+            }
+        }
+    }
+
     /// Returns the families whose scope has changed.
     fn update_scopes(&mut self) -> Vec<Family> {
         let now = Instant::now();
@@ -169,9 +217,11 @@ impl Follower {
     }
 
     fn follow_view(&mut self, now: Instant) -> bool {
+        let ended_boot = self.after_boot.take_if(|(_, end)| *end <= now);
         // The Services are only copied here, and decoded once the view is unlocked.
         let changed = self.changes.take(|view, changes| {
             let mut names: BTreeSet<&NamespacedName> = changes.services.iter().collect();
+            names.extend(ended_boot.iter().flat_map(|(boot, _)| boot.endpoints.keys()));
             if changes.all {
                 names.extend(view.services.keys().chain(self.services.0.keys()));
             }
@@ -180,7 +230,13 @@ impl Follower {
         let facts = self.context.shared.facts().unwrap_or_else(|| self.context.facts.clone());
         let mut has_changed = false;
         for (name, service) in changed.unwrap_or_default() {
-            has_changed |= self.services.update(name, service.as_ref(), &facts, now);
+            let is_returning = self.after_boot.as_ref().is_some_and(|(boot, _)| boot.endpoints.contains_key(&name));
+            has_changed |= match &service {
+                Some(service) if is_returning => {
+                    self.services.set(name, Some(service), patience_after_boot(service, &facts), now)
+                }
+                _ => self.services.update(name, service.as_ref(), &facts, now),
+            };
         }
         has_changed
     }
@@ -189,7 +245,6 @@ impl Follower {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use fairlead_proto::model::annotations::internal::WAIT_FOR_ENDPOINT;
     use fairlead_proto::v1::{Endpoint, ServiceItem, ServicePort};
 
     fn service(is_ready: bool) -> ServiceView {

@@ -3,6 +3,7 @@
 //! Invariant: readers see all parts of an update or none. Revision 0 means that there is no view to act on.
 
 use crate::cluster::host_table::{HostTable, Pinger};
+use crate::cluster::view::after_boot::AfterBoot;
 use crate::cluster::view::pending_reports::PendingReports;
 use crate::cluster::view::subscription::{Interest, Subscriber};
 use crate::plan::NodeFacts;
@@ -28,6 +29,8 @@ pub struct SharedView {
     pub(crate) pinger: Pinger,
     /// What the probes say of this node's pods, which the view learns only through a server.
     pub(crate) pod_reports: Arc<PendingReports>,
+    /// Set if the agent started with a view from before the host's boot.
+    pub(crate) after_boot: Option<Arc<AfterBoot>>,
     /// See [`Self::follow_policy`].
     policy: watch::Sender<Option<PolicyView>>,
 }
@@ -78,8 +81,13 @@ impl SharedView {
             patience_ms: AtomicU32::new(0),
             pinger: Pinger::new(),
             pod_reports: Arc::default(),
+            after_boot: None,
             policy,
         }
+    }
+
+    pub(crate) fn with_after_boot(self, after_boot: Option<AfterBoot>) -> Self {
+        Self { after_boot: after_boot.map(Arc::new), ..self }
     }
 
     /// Returns the table that tells which of the view's hosts are alive.

@@ -76,12 +76,7 @@ impl HostPolicy {
     /// # Errors
     /// The state directory cannot be read.
     pub fn covers_unit(&self, unit: &str) -> io::Result<bool> {
-        // In a container, the agent's private /proc has another boot ID than this process sees.
-        let age =
-            std::fs::metadata(self.state_dir.join(saved::FILE)).ok().and_then(|it| it.modified().ok()?.elapsed().ok());
-        let uptime = nix::sys::sysinfo::sysinfo()?.uptime();
-        let read = if age.is_some_and(|age| age < uptime) { Saved::read_as_written } else { Saved::read };
-        let Some(saved) = read(&self.state_dir)? else { return Ok(true) };
+        let Some(saved) = Saved::read(&self.state_dir)? else { return Ok(true) };
         let Some(local) = saved.pods.iter().find(|local| local.unit == unit) else { return Ok(false) };
         let user = super::users::find_id(&local.pod.user);
         Ok(user.is_none_or(|id| !saved::DYNAMIC_USERS.contains(&id) || local.pod.user_id == Some(id)))

@@ -10,8 +10,8 @@ use super::enforcer::Enforcer;
 use super::guard::{Attachment, Claims, Guard};
 use super::local_pods::{LocalPods, Users};
 use super::saved::{Saved, Settings, attachments};
+use crate::host::boot::Boot;
 use crate::kernel::linux::{RouteSocket, guest_ports};
-use crate::pods::workload::boot_id;
 use crate::pods::workload::discovered::Discovered;
 use crate::pods::workload::unit_files::UnitFileWatch;
 use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
@@ -132,9 +132,11 @@ impl Observer {
 
     pub fn to_saved(&self) -> Saved {
         let bridges = &self.bridges;
+        let boot = Boot::current();
         Saved {
             settings: self.settings.clone(),
-            boot_id: boot_id(),
+            boot_id: boot.id,
+            container_start: boot.container_start,
             pods: self.pods.iter().cloned().collect(),
             released: self.released().map(|(port, address)| (address.to_string(), port)).collect(),
             is_guarding: self.guard.is_some(),

@@ -3,7 +3,7 @@
 use super::compiler::model::{Bridges, parse_all};
 use super::guard::Attachment;
 use crate::cluster::view::records::{push_record, read_optional, take_record};
-use crate::pods::workload::boot_id;
+use crate::host::boot::Boot;
 use fairlead_proto::fs::AtomicFile;
 use fairlead_proto::v1::PolicyPod;
 use prost::Message;
@@ -23,8 +23,11 @@ pub(super) const DYNAMIC_USERS: RangeInclusive<u32> = 61_184..=65_519;
 pub(super) struct Saved {
     #[prost(message, required, tag = "1")]
     pub settings: Settings,
+    /// The fields of the [`Boot`] in which it was saved.
     #[prost(string, tag = "2")]
     pub boot_id: String,
+    #[prost(string, tag = "8")]
+    pub container_start: String,
     #[prost(message, repeated, tag = "3")]
     pub pods: Vec<LocalPod>,
     /// The bridge port of each released address of the pod network.
@@ -101,7 +104,7 @@ impl Saved {
         self.pods.iter().flat_map(|local| attachments(&local.bridge_ports)).chain(attachments(&self.released))
     }
 
-    pub fn read_as_written(state_dir: &Path) -> io::Result<Option<Self>> {
+    fn read_as_written(state_dir: &Path) -> io::Result<Option<Self>> {
         let Some(bytes) = read_optional(&state_dir.join(FILE))? else { return Ok(None) };
         let decoded = take_record(&mut bytes.as_slice()).and_then(|record| Self::decode(record).ok());
         decoded.map(Some).ok_or_else(|| io::Error::other(format!("the file {FILE} is damaged")))
@@ -110,7 +113,8 @@ impl Saved {
     /// Returns the saved state, without what a reboot has ended since. Blocks.
     pub fn read(state_dir: &Path) -> io::Result<Option<Self>> {
         let Some(mut saved) = Self::read_as_written(state_dir)? else { return Ok(None) };
-        if saved.boot_id != boot_id() {
+        let saved_in = Boot { id: saved.boot_id.clone(), container_start: saved.container_start.clone() };
+        if !saved_in.is_same_as(&Boot::current()) {
             saved.released.clear();
             for local in &mut saved.pods {
                 local.retain_attached(|_, _| false);
@@ -146,7 +150,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let pod = PolicyPod { bridge_addresses: vec!["172.17.0.2".into()], user_id: Some(999), ..Default::default() };
         let local = LocalPod { pod, bridge_ports: [("172.17.0.2".into(), 7)].into(), ..LocalPod::default() };
-        let saved = Saved { boot_id: boot_id(), pods: vec![local], ..Saved::default() };
+        let saved = Saved { boot_id: Boot::current().id, pods: vec![local], ..Saved::default() };
         saved.write(directory.path()).unwrap();
         assert_eq!(Saved::read(directory.path()).unwrap(), Some(saved.clone()));
 

@@ -1,7 +1,7 @@
 //! Probes the pods bound to this node and reports their readiness, address and termination, as the kubelet does.
 //!
 //! Invariant: a pod that is ready in the cluster state stays ready until its probe reaches the failure threshold, so
-//! restarting the agent does not remove endpoints.
+//! restarting the agent does not remove endpoints. After a boot of the host, every pod starts as not ready instead.
 
 mod address;
 mod check;
@@ -76,7 +76,8 @@ impl ProbeController {
         bus: Bus,
     ) -> Self {
         let node_ip = watch::channel(node_ip).1;
-        let context = ProbeContext { reports, runner: Arc::new(ExecRunner::new(bus)) };
+        let after_boot = shared.after_boot.clone();
+        let context = ProbeContext { reports, runner: Arc::new(ExecRunner::new(bus)), after_boot };
         // The saved view has the address of the previous run, in case it changed while the agent was stopped.
         let saved_ip = shared.with_view(registered_addresses).first().copied();
         let addresses = NodeAddresses::new(saved_ip.unwrap_or_else(|| *node_ip.borrow()));
@@ -183,7 +184,9 @@ impl ProbeController {
         let declared = self.declarations.get(name);
         let config = ProbeConfig::new(pod, &self.addresses, local, declared);
         // A declaration that the pod does not reflect yet would not fit its spec. The previous one stays in use.
-        let is_outdated = self.link.is_some() && config::is_outdated(pod, declared);
+        // After a boot there may be no previous one, and no server to update the pod.
+        let is_unproven = self.context.after_boot.as_ref().is_some_and(|boot| boot.is_unproven(name));
+        let is_outdated = self.link.is_some() && !is_unproven && config::is_outdated(pod, declared);
         let is_current = |old: &ProbeConfig| *old == config || (is_outdated && old.has_same_pod(&config));
         match self.probers.get_mut(name).filter(|prober| is_current(&prober.config)) {
             Some(prober) => {

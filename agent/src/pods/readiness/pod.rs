@@ -1,6 +1,7 @@
 //! Probes one pod. Runs a worker for each container with a startup or readiness probe, and combines their results into
 //! a readiness report.
 
+use crate::cluster::view::after_boot::AfterBoot;
 use crate::pods::readiness::check::ProbeResult;
 use crate::pods::readiness::config::{PlannedProbe, ProbeConfig};
 use crate::pods::readiness::exec::ExecRunner;
@@ -12,6 +13,7 @@ use crate::pods::workload::spec::extension::ProbeKind;
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::tasks::log_panic;
 use fairlead_proto::v1::{Container, Pod, PodReadiness, PodSpec};
+use fairlead_proto::view::NamespacedName;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -32,6 +34,8 @@ pub struct ProbeContext {
     pub reports: Arc<PendingReports>,
     /// Runs the commands of `exec` probes.
     pub runner: Arc<ExecRunner>,
+    /// Set if the host has booted, so that the readiness in the pods' status is that of programs that have ended.
+    pub after_boot: Option<Arc<AfterBoot>>,
 }
 
 /// The probe workers of one pod. Dropping it stops them.
@@ -60,7 +64,8 @@ impl PodProber {
     ) -> Self {
         let metadata = pod.metadata.clone().unwrap_or_default();
         let previous = previous.filter(|previous| previous.config.uid == config.uid);
-        let initially_ready = previous.as_ref().and_then(Self::ready).unwrap_or_else(|| pod.is_ready());
+        let was_ready = pod.is_ready() && context.after_boot.is_none();
+        let initially_ready = previous.as_ref().and_then(Self::ready).unwrap_or(was_ready);
         let started_at = previous.as_ref().map_or_else(Instant::now, |previous| previous.started_at);
         // This drops the previous prober, so that it cannot overwrite the new one's reports.
         let has_moved = previous.is_some_and(|previous| config.has_moved_from(&previous.config));
@@ -81,10 +86,12 @@ impl PodProber {
         let states = containers.iter().map(|candidate| ContainerState::new(&candidate.name, initially_ready)).collect();
         let reporter = Arc::new(PodReporter {
             reports: context.reports.clone(),
+            after_boot: context.after_boot.clone(),
             inner: Mutex::new(ReporterState {
                 template,
                 containers: states,
                 not_ready_reason: config.not_ready_reason(local),
+                is_held: is_held(local),
                 terminated: false,
                 stopped: false,
             }),
@@ -145,10 +152,11 @@ impl PodProber {
     pub fn update_not_ready_reason(&self, local: Option<&LocalWorkload>) {
         let not_ready_reason = self.config.not_ready_reason(local);
         let mut inner = self.reporter.inner.locked();
-        if inner.not_ready_reason == not_ready_reason {
+        if inner.not_ready_reason == not_ready_reason && inner.is_held == is_held(local) {
             return;
         }
         inner.not_ready_reason = not_ready_reason;
+        inner.is_held = is_held(local);
         drop(inner);
         self.reporter.report();
     }
@@ -166,6 +174,10 @@ impl Drop for PodProber {
     }
 }
 
+fn is_held(local: Option<&LocalWorkload>) -> bool {
+    local.is_some_and(|local| local.held.is_some())
+}
+
 fn has_no_probes(reporter: &PodReporter) -> bool {
     reporter.inner.locked().containers.is_empty()
 }
@@ -178,6 +190,7 @@ fn readiness_containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
 /// Combines the states of a pod's containers into its readiness report.
 struct PodReporter {
     reports: Arc<PendingReports>,
+    after_boot: Option<Arc<AfterBoot>>,
     inner: Mutex<ReporterState>,
 }
 
@@ -186,6 +199,8 @@ struct ReporterState {
     containers: Vec<ContainerState>,
     /// A reason that keeps the pod not ready regardless of its probes.
     not_ready_reason: Option<String>,
+    /// Whether the workload's current run is stopped or still starting, whichever run the pod stands for.
+    is_held: bool,
     terminated: bool,
     /// Set when the [`PodProber`] is dropped, so that a worker that is still running cannot report.
     stopped: bool,
@@ -214,6 +229,11 @@ impl PodReporter {
         }
         let unready: Vec<&ContainerState> = inner.containers.iter().filter(|state| !state.ready).collect();
         let ready = unready.is_empty() && inner.not_ready_reason.is_none();
+        // The pod of the run before the boot is never ready again. But only a server can replace it, and until then this
+        // node uses its endpoints for the new run.
+        if let Some(boot) = self.after_boot.as_ref().filter(|_| unready.is_empty() && !inner.is_held) {
+            boot.prove(&NamespacedName::new(&inner.template.namespace, &inner.template.name));
+        }
         let mut report = PodReadiness { ready, ..inner.template.clone() };
         if inner.terminated {
             report.ready = false;
@@ -344,6 +364,7 @@ mod tests {
         let context = ProbeContext {
             reports: reports.clone(),
             runner: Arc::new(ExecRunner::new(crate::pods::workload::systemd::Bus::Off)),
+            after_boot: None,
         };
         let config = ProbeConfig::new(pod, &NodeAddresses::new([127, 0, 0, 1].into()), local, None);
         (PodProber::spawn(pod, config, None, Duration::ZERO, local, &context), reports)
@@ -430,7 +451,8 @@ mod tests {
             let (start, (old, reports)) = (Instant::now(), start_prober(&pod, None));
             tokio::time::sleep(Duration::from_secs(edited_at)).await;
             let runner = Arc::new(ExecRunner::new(crate::pods::workload::systemd::Bus::Off));
-            let (config, context) = (old.config.clone(), ProbeContext { reports: reports.clone(), runner });
+            let config = old.config.clone();
+            let context = ProbeContext { reports: reports.clone(), runner, after_boot: None };
             let _new = PodProber::spawn(&pod, config, Some(old), Duration::ZERO, None, &context);
             wait_for_report(&reports, Some("Readiness probe failed")).await;
             assert_eq!(start.elapsed().as_secs(), probed_at);

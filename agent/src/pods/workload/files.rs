@@ -5,6 +5,7 @@
 //! none, its pods are left unchanged. A file counts as removed only after it has been missing for a second, because
 //! editors remove files briefly while saving. A file or directory that does not respond is treated as unchanged.
 
+use crate::host::boot::Boot;
 use crate::pods::workload::ScanResult;
 use crate::pods::workload::bound::{BoundWorkload, BoundWorkloads, Coverage};
 use crate::pods::workload::containers::link::Requests;
@@ -62,15 +63,12 @@ const SET_ASIDE: [&str; 16] = [
     ".ucf-",
 ];
 
-/// A file with an ID that changes at every boot.
-const BOOT_ID_PATH: &str = "/proc/sys/kernel/random/boot_id";
-
 /// Scans the manifest directory and caches each file's last valid contents.
 pub struct DirectoryScanner {
     dir: PathBuf,
-    /// The run ID of workloads in files. It is the boot ID, because a reboot is the only restart that the agent can
+    /// The run ID of workloads in files. It names the boot, because a reboot is the only restart that the agent can
     /// detect for them.
-    boot_id: String,
+    boot_name: String,
     cache: BTreeMap<String, CachedFile>,
     disk: DiskWorker,
     /// Whether the directory could be read when it last responded.
@@ -125,17 +123,6 @@ enum FileCheck {
     Unreadable(Option<FileStamp>, String),
 }
 
-/// Returns an ID that changes at every boot; empty if it cannot be read.
-pub(crate) fn boot_id() -> String {
-    match fs::read_to_string(BOOT_ID_PATH) {
-        Ok(text) => text.trim().to_owned(),
-        Err(error) => {
-            tracing::warn!(%error, "failed to read the boot ID; a reboot will not count as a restart of workloads");
-            String::new()
-        }
-    }
-}
-
 impl DirectoryScanner {
     /// Creates a scanner for `dir`.
     #[must_use]
@@ -143,7 +130,7 @@ impl DirectoryScanner {
         Self {
             disk: reader_of(&dir),
             dir,
-            boot_id: boot_id(),
+            boot_name: Boot::current().name(),
             cache: BTreeMap::new(),
             is_readable: false,
             failing_since: None,
@@ -202,7 +189,7 @@ impl DirectoryScanner {
             }
         }
         for (name, entry) in &self.cache {
-            entry.add_to_snapshot(name, &self.boot_id, &mut snapshot);
+            entry.add_to_snapshot(name, &self.boot_name, &mut snapshot);
         }
         (Ok(snapshot), rescan_after)
     }
@@ -235,7 +222,7 @@ impl DirectoryScanner {
         }
         let mut snapshot = SourceSnapshot::default();
         snapshot.problems.push((String::new(), format!("{problem} (its pods stay as they are)")));
-        self.cache.iter().for_each(|(name, entry)| entry.add_to_snapshot(name, &self.boot_id, &mut snapshot));
+        self.cache.iter().for_each(|(name, entry)| entry.add_to_snapshot(name, &self.boot_name, &mut snapshot));
         Ok(snapshot)
     }
 
@@ -259,7 +246,7 @@ impl DirectoryScanner {
 }
 
 impl CachedFile {
-    fn add_to_snapshot(&self, name: &str, boot_id: &str, snapshot: &mut SourceSnapshot) {
+    fn add_to_snapshot(&self, name: &str, boot_name: &str, snapshot: &mut SourceSnapshot) {
         if !is_manifest(name) {
             let has_workloads = self.problem.is_none() && self.specs.as_ref().is_some_and(|specs| !specs.is_empty());
             if has_workloads && self.missing_since.is_none() {
@@ -281,7 +268,7 @@ impl CachedFile {
             origin: name.to_owned(),
             form: declared.spec.clone(),
             state: WorkloadState::Running(None),
-            run: boot_id.to_owned(),
+            run: boot_name.to_owned(),
         };
         snapshot.workloads.extend(specs.iter().filter(|declared| declared.binding.is_none()).map(workload));
     }
@@ -379,23 +366,24 @@ fn completed_files(events: &[InotifyEvent]) -> BTreeSet<String> {
 /// containers go to the `engines` instead, which from now on wait for them.
 pub(super) fn watch(
     dir: PathBuf,
+    boot_name: String,
     scan_sender: mpsc::Sender<ScanResult>,
     engines: watch::Sender<Requests>,
 ) -> impl Future<Output = ()> {
     publish(&engines, BoundWorkloads { coverage: Coverage::Pending, ..BoundWorkloads::default() });
-    run(dir, scan_sender, engines)
+    run(dir, boot_name, scan_sender, engines)
 }
 
 fn publish(engines: &watch::Sender<Requests>, bound: BoundWorkloads) {
     engines.send_if_modified(|requests| std::mem::replace(&mut requests.bound, Arc::new(bound)) != requests.bound);
 }
 
-async fn run(dir: PathBuf, scan_sender: mpsc::Sender<ScanResult>, engines: watch::Sender<Requests>) {
+async fn run(dir: PathBuf, boot_name: String, scan_sender: mpsc::Sender<ScanResult>, engines: watch::Sender<Requests>) {
     let (watcher, disk) = (DirectoryWatch::open().map(Arc::new), reader_of(&dir));
     if let Err(error) = &watcher {
         tracing::warn!(%error, "inotify is unavailable; polling workload files every {} s", SCAN_INTERVAL.as_secs());
     }
-    let mut files = DirectoryScanner::new(dir.clone());
+    let mut files = DirectoryScanner { boot_name, ..DirectoryScanner::new(dir.clone()) };
     let (mut complete, mut last_error) = (BTreeSet::new(), String::new());
     let mut is_watch_failure_logged = false;
     loop {
@@ -575,7 +563,7 @@ mod tests {
     async fn inotify_triggers_scan_of_new_file() {
         let dir = tempfile::tempdir().unwrap();
         let (scan_sender, mut scans) = mpsc::channel(4);
-        let task = tokio::spawn(run(dir.path().join("d"), scan_sender, watch::Sender::default()));
+        let task = tokio::spawn(run(dir.path().join("d"), String::new(), scan_sender, watch::Sender::default()));
         assert!(scans.recv().await.unwrap().found.is_err());
         fs::create_dir(dir.path().join("d")).unwrap();
         let mut next = async |expected: usize| {

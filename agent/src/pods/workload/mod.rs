@@ -33,6 +33,7 @@ mod write;
 
 use crate::cluster::view::shared::{SharedView, Subscription};
 use crate::cluster::view::subscription::Interest;
+use crate::host::boot::Boot;
 use crate::plan::published::PublishedPort;
 pub(crate) use containers::departures::ContainerHost;
 use containers::departures::{DepartureWatch, Departures};
@@ -43,7 +44,6 @@ use fairlead_proto::model::workload::Source;
 use fairlead_proto::tasks::output_or_log;
 use fairlead_proto::v1::Pod;
 use fairlead_proto::view::NamespacedName;
-pub(crate) use files::boot_id;
 use futures::future::OptionFuture;
 use local::LocalWorkloads;
 use pod_tracker::{PodTracker, copy_pods};
@@ -130,6 +130,8 @@ pub struct WorkloadContext {
 /// The task that keeps this node's pods in sync with the workloads on the host.
 pub struct WorkloadController {
     settings: Settings,
+    /// The run ID of workloads in files.
+    boot_name: String,
     engines: Engines,
     context: WorkloadContext,
     /// The systemd units that workload files refer to.
@@ -177,6 +179,7 @@ impl WorkloadController {
         Ok(Self {
             engines,
             settings,
+            boot_name: Boot::current().name(),
             pod_changes: context.shared.follow(Interest::Pods),
             context,
             referenced_units: watch::Sender::new(BTreeSet::new()),
@@ -209,6 +212,11 @@ impl WorkloadController {
         Self { engine_link, container_host, ..self }
     }
 
+    /// Sets the name of the host's boot, as the agent has recorded it.
+    pub(crate) fn with_boot_name(self, boot_name: String) -> Self {
+        Self { boot_name, ..self }
+    }
+
     /// Returns a receiver of all that is known about the workloads.
     pub(crate) fn discovered(&self) -> watch::Receiver<Option<Arc<Discovered>>> {
         self.discovered.subscribe()
@@ -224,7 +232,12 @@ impl WorkloadController {
         let (scan_sender, mut scans) = mpsc::channel(SCAN_CHANNEL_CAPACITY);
         let mut source_tasks = JoinSet::new();
         let dir = self.settings.dir.clone().unwrap_or_else(|| DEFAULT_DIR.into());
-        source_tasks.spawn(files::watch(dir, scan_sender.clone(), self.engine_link.requests.clone()));
+        source_tasks.spawn(files::watch(
+            dir,
+            self.boot_name.clone(),
+            scan_sender.clone(),
+            self.engine_link.requests.clone(),
+        ));
         if self.settings.systemd != Bus::Off {
             source_tasks.spawn(units::run_with_aliases(
                 self.settings.systemd.clone(),

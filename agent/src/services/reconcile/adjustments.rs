@@ -9,18 +9,22 @@
 //! - An *awaited* endpoint is on a silent host too, but stays in use until that is dead, for the sake of its sessions.
 //! - A *recovered* endpoint is one of this node whose probes pass again, while no server can record that. It ranks like
 //!   a terminating one, and so before those on silent hosts.
+//! - A *returning* endpoint is one of this node after a boot. It is left out until its probes have passed.
 
 use crate::cluster::host_table::Verdicts;
+use crate::cluster::view::after_boot::AfterBoot;
 use crate::plan::closing::ClosingServices;
 use crate::plan::internal::{Disguise, EndpointState};
 use crate::plan::release::ReleasedEndpoints;
 use crate::plan::slow_start::SlowStartTracker;
 use crate::services::reconcile::pauses::AwaitedEndpoints;
+use crate::services::reconcile::returning::ReturningEndpoints;
 use fairlead_proto::model::annotations::ACTIVE_ENDPOINTS;
 use fairlead_proto::v1::Endpoint;
 use fairlead_proto::view::{NamespacedName, NodeView, ServiceView, ViewChanges};
 use std::borrow::Cow;
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 /// Tracks the adjustments of all Services. Times are in milliseconds from an arbitrary fixed instant.
 #[derive(Default)]
@@ -29,12 +33,17 @@ pub(super) struct Adjustments {
     releases: ReleasedEndpoints,
     closing: ClosingServices,
     awaited: AwaitedEndpoints,
+    returning: Option<ReturningEndpoints>,
     pub verdicts: Verdicts,
     /// The time of the last update.
     now_ms: u64,
 }
 
 impl Adjustments {
+    pub fn new(after_boot: Option<Arc<AfterBoot>>) -> Self {
+        Self { returning: after_boot.map(ReturningEndpoints::new), ..Self::default() }
+    }
+
     /// Advances the time to `now_ms`, and records the `touched` Services, or all if `visit_all` is set. Returns the
     /// Services that time has changed, which must be recompiled too.
     pub fn update(
@@ -51,6 +60,7 @@ impl Adjustments {
         due.append(&mut self.releases.expire(now_ms));
         due.append(&mut self.closing.expire(now_ms));
         due.append(&mut self.awaited.expire(now_ms));
+        due.extend(self.returning.iter_mut().flat_map(|returning| returning.update(now_ms)));
 
         if visit_all {
             // `touched` may not name the Services that were deleted.
@@ -105,7 +115,16 @@ impl Adjustments {
 
     /// Returns `service` with only the adjustments that follow from the state of the hosts.
     pub fn follow_hosts<'a>(&self, name: &NamespacedName, service: &'a ServiceView) -> Cow<'a, ServiceView> {
-        self.avoid_silent_hosts(self.awaited.restore(name, service), |endpoint| self.awaited.contains(name, endpoint))
+        self.avoid_failed_hosts(name, self.awaited.restore(name, service))
+    }
+
+    /// Returns `service` without the endpoints in use that a silent host or this host's boot has made doubtful.
+    fn avoid_failed_hosts<'a>(&self, name: &NamespacedName, service: Cow<'a, ServiceView>) -> Cow<'a, ServiceView> {
+        let reachable = self.avoid_silent_hosts(service, |endpoint| self.awaited.contains(name, endpoint));
+        match &self.returning {
+            Some(returning) => returning.apply(name, reachable),
+            None => reachable,
+        }
     }
 
     /// Returns `service` with the endpoints on silent hosts marked as unreachable, except the awaited ones.
@@ -178,8 +197,7 @@ impl Adjustments {
             Cow::Borrowed(service) => self.slow_starts.apply_weights(name, service, self.now_ms),
             Cow::Owned(service) => Cow::Owned(self.slow_starts.apply_weights(name, &service, self.now_ms).into_owned()),
         };
-        let reachable = self.avoid_silent_hosts(weighted, |endpoint| self.awaited.contains(name, endpoint));
-        self.closing.add_to_service(name, reachable)
+        self.closing.add_to_service(name, self.avoid_failed_hosts(name, weighted))
     }
 
     /// Returns whether a Service asks for connections to be reset.
@@ -194,6 +212,7 @@ impl Adjustments {
             self.releases.next_expiry(),
             self.closing.next_expiry(),
             self.awaited.next_expiry(),
+            self.returning.as_ref().and_then(ReturningEndpoints::next_change_ms),
         ];
         times.into_iter().flatten().min()
     }

@@ -20,6 +20,7 @@ mod drift_repair;
 pub mod drift_reports;
 mod kernel_update;
 mod pauses;
+mod returning;
 pub mod status;
 
 use crate::cluster::host_table::Verdicts;
@@ -38,6 +39,7 @@ use crate::services::reconcile::drift_reports::DriftReports;
 use crate::services::reconcile::kernel_update::Retry;
 use crate::services::reconcile::status::AgentStatus;
 use crate::services::reset::Resets;
+use futures::future::OptionFuture;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
@@ -118,12 +120,12 @@ impl<P: Plane> Reconciler<P> {
         Self {
             view: shared.follow(Interest::Rules),
             verdicts: shared.hosts().verdicts(),
+            adjustments: Adjustments::new(shared.after_boot.clone()),
             shared,
             facts,
             facts_changed: false,
             host: None,
             ejections: None,
-            adjustments: Adjustments::default(),
             epoch: Instant::now(),
             desired: None,
             initial_resources: P::Book::default(),
@@ -202,6 +204,7 @@ impl<P: Plane> Reconciler<P> {
     pub async fn run(mut self, cancel: CancellationToken) {
         let mut notifications = None;
         let status = self.status.clone();
+        let mut unproven = self.shared.after_boot.as_ref().map(|boot| boot.follow_unproven());
         loop {
             status.mark_busy();
             self.reconcile();
@@ -217,6 +220,7 @@ impl<P: Plane> Reconciler<P> {
                 // An input of the rules has changed.
                 () = self.view.changed() => {}
                 Ok(()) = self.verdicts.changed() => {}
+                Some(Ok(())) = OptionFuture::from(unproven.as_mut().map(watch::Receiver::changed)) => {}
                 () = host_changed(&mut self.host) => {}
                 () = ejections_changed(self.ejections.as_ref()) => {}
 

@@ -143,6 +143,11 @@ impl SharedTable {
         table.has_checked_host.then_some(table.layout.answers_probes)
     }
 
+    /// Returns whether the host can run the rules for retries and waiting, as far as the last [`Self::sync`] has found.
+    pub(crate) fn has_retries(&self, family: Family) -> bool {
+        self.families.locked().get(&family).is_some_and(|table| table.layout.hiding.is_some())
+    }
+
     fn new_family(&self, family: Family) -> FamilyTable {
         let layout = Layout {
             marks_retries: self.is_nftables,

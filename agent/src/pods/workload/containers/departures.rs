@@ -3,9 +3,9 @@
 use super::attachments::Attachments;
 pub(in crate::pods::workload) use super::attachments::Departures;
 use super::link::EngineLink;
+use crate::host::boot::Boot;
 use crate::kernel::linux::{RouteSocket, guest_ports, spawn_in_namespace};
 use crate::kernel::network::Network;
-use crate::pods::workload::files::boot_id;
 use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::runtime::last_error::LastError;
 use fairlead_proto::model::workload::Source;
@@ -30,7 +30,8 @@ pub(crate) struct ContainerHost {
 /// The content of [`FILE`].
 #[derive(Clone, Default, Serialize, Deserialize)]
 struct Saved {
-    boot_id: String,
+    #[serde(flatten)]
+    boot: Boot,
     attachments: Attachments,
 }
 
@@ -58,7 +59,7 @@ impl DepartureWatch {
         // Without the file, only the engines can tell which of the earlier containers still run.
         let saved = disk.run_async(move || read(&to_read).ok()).await.flatten().unwrap_or_default();
         let mut attachments = saved.attachments;
-        attachments.resume(saved.boot_id != boot_id());
+        attachments.resume(!saved.boot.is_same_as(&Boot::current()));
         let (to_save, changes) = watch::channel(attachments.clone());
         let last_error = LastError::default();
         let watch = Self { host, link, sources, attachments, are_ports_stale: true, to_save, last_error };
@@ -123,10 +124,10 @@ fn read(path: &Path) -> io::Result<Saved> {
 }
 
 async fn save_changes(disk: DiskWorker, path: PathBuf, mut changes: watch::Receiver<Attachments>) {
-    let boot_id = boot_id();
+    let boot = Boot::current();
     let mut last_error = LastError::default();
     while changes.changed().await.is_ok() {
-        let saved = Saved { boot_id: boot_id.clone(), attachments: changes.borrow_and_update().clone() };
+        let saved = Saved { boot: boot.clone(), attachments: changes.borrow_and_update().clone() };
         let path = path.clone();
         let write = move || fairlead_proto::fs::write_private(&path, &serde_json::to_string(&saved)?);
         // A write that takes too long still completes, and is reported as a hang meanwhile.
