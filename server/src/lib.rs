@@ -14,6 +14,8 @@ mod error;
 #[path = "../../proto/failover_timers.rs"]
 mod failover_timers;
 pub mod http;
+#[doc(hidden)]
+pub mod internal;
 pub mod kube;
 pub mod maintenance;
 pub mod metrics;

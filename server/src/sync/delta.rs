@@ -8,6 +8,7 @@ use crate::machine::derive::{is_finished, pod_addresses};
 use crate::machine::history::ChangedObjects;
 use crate::machine::{Snapshot, State};
 use crate::sync::delta_cache::DeltaCache;
+use crate::sync::drained_pods::is_returning;
 use crate::sync::encoded_delta::EncodedDelta;
 use crate::sync::policy_items::{self, PolicyDelta};
 use crate::sync::view_items::{node_endpoint, node_item, pod_item, service_item};
@@ -354,10 +355,11 @@ fn endpoints_delta(shared: &SharedDelta, services_removed: &BTreeSet<String>, st
             continue;
         }
         let ambiguous = shared.duplicate_addresses.contains(&(name.clone(), endpoint.address.clone()));
+        let is_released = !endpoint.terminating && is_pod_alive(state, name, endpoint);
         groups.entry(name).or_insert_with(|| empty_group(name)).remove.push(EndpointRef {
             address: endpoint.address.clone(),
             pod_name: if ambiguous { endpoint.pod_name.clone() } else { String::new() },
-            alive: !endpoint.terminating && !endpoint.lost && is_pod_alive(state, name, endpoint),
+            alive: !endpoint.lost && (is_released || is_returning(state, name, endpoint)),
         });
     }
     for (name, endpoint) in &shared.endpoints {

@@ -10,6 +10,7 @@ mod address_reports;
 pub mod cache_updater;
 pub mod delta;
 pub mod delta_cache;
+pub(crate) mod drained_pods;
 pub mod drift;
 pub mod duplicate_agents;
 pub mod encoded_delta;

@@ -8,6 +8,7 @@
 //! refused before anything is changed.
 
 mod traffic;
+mod undo;
 
 use crate::client::failure::Failure;
 use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
@@ -38,12 +39,16 @@ pub struct DrainArgs {
     /// How long open connections may continue before the pods are deleted, such as 30s or 5m; less than 1s counts as 1s
     #[arg(long, default_value = "30s", value_parser = duration::parse)]
     grace: Duration,
-    /// Maximum time to wait for all nodes to program the change; 0 checks once, and a negative value waits up to a week
+    /// Maximum time to wait for all nodes to program the change, and with --undo for the pods to be ready; 0 checks
+    /// once, and a negative value waits up to a week
     #[arg(long, default_value = "30s", value_parser = duration::parse_wait, allow_hyphen_values = true)]
     timeout: Duration,
-    /// Return drained nodes to service; deleted pods are not restored
+    /// Return drained nodes to service, and wait until the pods of their workloads are ready and in use again
     #[arg(long)]
     undo: bool,
+    /// With --undo, do not wait for the pods, as when a workload was removed during the drain
+    #[arg(long, requires = "undo")]
+    no_wait: bool,
     /// Drain even the last endpoints of a Service
     #[arg(long, conflicts_with = "undo")]
     force: bool,
@@ -78,7 +83,7 @@ pub async fn run(global: &GlobalOptions, args: &DrainArgs) -> Result<(), Failure
     }
     let drain = Drain { session: &global.session()?, grace: args.grace };
     if args.undo {
-        return drain.undo(&nodes, args.timeout).await;
+        return undo::run(&drain, &nodes, args).await;
     }
     let leaving = drain.find_pods(&pods, &nodes).await?;
     if !args.force {
@@ -138,7 +143,7 @@ impl Drain<'_> {
         // Mark the nodes first: the mark changes all of a node's endpoints at once, and also covers pods created later.
         let mut marked_nodes = Vec::new();
         for node in nodes {
-            match self.set_node_drained(node, true).await {
+            match self.mark_node(node).await {
                 Ok(write_revision) => {
                     revision = revision.max(write_revision);
                     marked_nodes.push(*node);
@@ -191,42 +196,35 @@ impl Drain<'_> {
         print(&format!("drained: no node sends new connections to the drained pods{exception} (revision {revision})\n"))
     }
 
-    async fn undo(&self, nodes: &[&str], timeout: Duration) -> Result<(), Failure> {
-        let mut revision = 0;
-        for node in nodes {
-            revision = revision.max(self.set_node_drained(node, false).await?);
-            // Ending a drain needs no right to list pods.
-            let pods = self.stored_pods_on(node).await.unwrap_or_default();
-            if pods.iter().any(|pod| !pod.metadata().deletion_timestamp.is_empty()) {
-                eprintln!(
-                    "Warning: pods on node {node} are still terminating, and return only after their grace period; \
-                     wait for that before you drain another node"
-                );
-            }
-        }
-        programmed::wait(self.session, revision, timeout).await.map(drop)
+    /// Marks a node as drained, and records the pods that have to return. Returns the revision of the change.
+    async fn mark_node(&self, name: &str) -> Result<u64, Failure> {
+        let pods = self.stored_pods_on(name).await?;
+        let mark = |node: &mut Object| {
+            set_drain_mark(node, true);
+            undo::record_pods(node, pods.iter().filter(|pod| !undo::is_terminating(pod)));
+        };
+        let (_, revision) = self.update_node(name, mark).await?;
+        print(&format!("node/{name} draining\n"))?;
+        Ok(revision)
     }
 
-    /// Sets or clears a node's drain mark. Returns the revision at which the change is in effect.
-    async fn set_node_drained(&self, name: &str, drained: bool) -> Result<u64, Failure> {
+    /// Applies `change` to a node. Returns the result, and the revision at which it is in effect.
+    async fn update_node(&self, name: &str, change: impl Fn(&mut Object)) -> Result<(Object, u64), Failure> {
         let key = Key::new(Kind::Node, "", name);
-        for attempt in 1.. {
+        let mut attempt = 1;
+        loop {
             let mut object = self.session.get_object(&key).await?;
-            set_drain_mark(&mut object, drained);
+            change(&mut object);
             let request = UpdateRequest {
-                input: Some(Input { form: Some(input::Form::Object(object)) }),
+                input: Some(Input { form: Some(input::Form::Object(object.clone())) }),
                 options: Some(WriteOptions::default()),
             };
             match self.session.servers.update(request).await {
-                Ok(response) => {
-                    print(&format!("node/{name} {}\n", if drained { "draining" } else { "back in service" }))?;
-                    return Ok(response.revision);
-                }
-                Err(failure) if failure.is_conflict() && attempt < MAX_ATTEMPTS => {}
+                Ok(response) => return Ok((object, response.revision)),
+                Err(failure) if failure.is_conflict() && attempt < MAX_ATTEMPTS => attempt += 1,
                 Err(failure) => return Err(failure),
             }
         }
-        Ok(0)
     }
 
     async fn stored_pods_on(&self, node: &str) -> Result<Vec<Object>, Failure> {
