@@ -208,13 +208,13 @@ mishap_container() {
   local first_run
   step "a system container reboots and leaves"
   succeeds flh1 'fairlead init && fairlead expose port 8080 --name web --port 80'
-  first_run=$(run_of_pod flh1 web-flh1)
+  first_run=$(run_of_pod flh1 web-exposed-flh1)
   [ -n "$first_run" ] || fail "the pod has no run ID"
   succeeds flh1 'systemctl daemon-reexec && systemctl restart fairlead-agent && fairlead wait service/web --for=programmed'
-  [ "$(run_of_pod flh1 web-flh1)" = "$first_run" ] || fail "a restart of systemd or of the agent counts as a boot"
+  [ "$(run_of_pod flh1 web-exposed-flh1)" = "$first_run" ] || fail "a restart of systemd or of the agent counts as a boot"
   $hosts shutdown flh1
   boot_host flh1
-  within 60 "the agent does not notice the boot" has_another_run flh1 web-flh1 "$first_run"
+  within 60 "the agent does not notice the boot" has_another_run flh1 web-exposed-flh1 "$first_run"
   leaves flh1 --force
 
   succeeds flh1 'sysctl -w net.ipv4.ip_forward=0 net.netfilter.nf_conntrack_tcp_be_liberal=0'

@@ -15,6 +15,7 @@ from deploy.test.failover.scenarios import (  # noqa: F401
     random_faults,
     readers,
     retries,
+    returns,
     routed,
     sessions,
     systemd,
