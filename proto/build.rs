@@ -109,6 +109,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "fairlead/v1/sync.proto",
         "fairlead/v1/dns.proto",
         "fairlead/v1/workloads.proto",
+        "fairlead/v1/restarts.proto",
         "fairlead/v1/cluster.proto",
         "fairlead/v1/access.proto",
         "fairlead/v1/members.proto",

@@ -354,6 +354,7 @@ pub async fn local_dataplane(sessions: &Sessions, request: &DataplaneRequest) ->
             outside_dns: request.outside_dns,
             traffic: request.traffic.clone(),
             denials: request.denials.clone(),
+            open_connections: request.open_connections.clone(),
         };
         let response = tokio::time::timeout(node_timeout(request), sessions.links.query_dataplane(&node, query)).await;
         NodeDataplane { node, answer: response.ok().flatten() }

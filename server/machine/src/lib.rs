@@ -35,6 +35,8 @@ pub mod fork;
 pub mod history;
 mod host_reports;
 pub mod hosts;
+#[doc(hidden)]
+pub mod internal;
 mod label_index;
 pub mod large_endpoints;
 pub mod members;

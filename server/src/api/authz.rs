@@ -169,6 +169,8 @@ pub const RPCS: &[(&str, AccessClass)] = &[
     ("fairlead.v1.Maintenance/Diagnose", AccessClass::Everywhere(Verb::Admin)),
     ("fairlead.v1.NodeSync/Sync", AccessClass::Node),
     ("fairlead.v1.NodeDns/Follow", AccessClass::Node),
+    ("fairlead.v1.Restarts/TakeTurn", AccessClass::Node),
+    ("fairlead.v1.Restarts/UpdateTurn", AccessClass::Node),
     ("fairlead.v1.Workloads/WritePod", AccessClass::Node),
     ("fairlead.v1.Workloads/DeletePod", AccessClass::Node),
     ("fairlead.v1.Workloads/Tell", AccessClass::Node),

@@ -49,7 +49,7 @@ const READ_ONLY_RPCS: [&str; 12] = [
     "fairlead.v1.WorkloadStates/ListInactiveWorkloads",
 ];
 /// RPCs that check the caller again in their service, which does not audit them.
-const RECHECKED_RPCS: [&str; 11] = [
+const RECHECKED_RPCS: [&str; 13] = [
     "fairlead.v1.Access/ListBindings",
     "fairlead.v1.Cluster/History",
     "fairlead.v1.Hosts/Describe",
@@ -58,6 +58,8 @@ const RECHECKED_RPCS: [&str; 11] = [
     "fairlead.v1.Policies/ExplainPolicy",
     "fairlead.v1.Policies/GetPolicyStatus",
     "fairlead.v1.Policies/ListDenials",
+    "fairlead.v1.Restarts/TakeTurn",
+    "fairlead.v1.Restarts/UpdateTurn",
     "fairlead.v1.Traffic/GetTraffic",
     "fairlead.v1.WorkloadStates/ListInactiveWorkloads",
     "fairlead.v1.Workloads/Tell",

@@ -30,6 +30,7 @@ pub(crate) mod pod_network_faults;
 mod policy;
 mod pool_status;
 mod quorum_warning;
+mod restarts;
 mod revocations;
 mod role_bindings;
 pub mod status;

@@ -39,7 +39,7 @@ const MAX_REASON_BYTES: usize = 128;
 /// Implements the `Workloads` gRPC service.
 #[derive(Clone)]
 pub struct WorkloadsService {
-    consensus: Consensus,
+    pub(super) consensus: Consensus,
     writer: Proposer,
     audit: Option<Arc<Audit>>,
     quota: QuotaGate,
@@ -64,7 +64,7 @@ impl WorkloadsService {
         snapshot.state.get(key).ok_or_else(|| status::not_found(key, snapshot.state.revision()))
     }
 
-    async fn propose(&self, node: &str, command: command::Kind) -> Result<Outcome, Status> {
+    pub(super) async fn propose(&self, node: &str, command: command::Kind) -> Result<Outcome, Status> {
         self.propose_once(node, None, command).await
     }
 
@@ -158,7 +158,13 @@ impl WorkloadsService {
         outcome_to_response(self.propose_once(&node, id, command::Kind::Put(put)).await?)
     }
 
-    fn record_audit(&self, identity: &Identity, rpc: &str, target: &str, result: &Result<WorkloadResponse, Status>) {
+    pub(super) fn record_audit(
+        &self,
+        identity: &Identity,
+        rpc: &str,
+        target: &str,
+        result: &Result<WorkloadResponse, Status>,
+    ) {
         if let Some(audit) = &self.audit {
             audit.record_outcome(identity, rpc, target, result.as_ref().map(|response| response.revision));
         }
@@ -203,7 +209,7 @@ impl workloads_server::Workloads for WorkloadsService {
 }
 
 /// Checks that `node` is a valid name and that a calling node acts only for itself.
-fn check_node_identity(identity: &Identity, node: &str) -> Result<(), Status> {
+pub(super) fn check_node_identity(identity: &Identity, node: &str) -> Result<(), Status> {
     match identity {
         Identity::Node(name) if name != node => {
             Err(forbidden(format!("{identity} is not allowed to write for node {node:?}")))
@@ -290,7 +296,7 @@ fn node_event(request: TellRequest, at_ms: u64) -> Event {
     }
 }
 
-fn outcome_to_response(outcome: Outcome) -> Result<WorkloadResponse, Status> {
+pub(super) fn outcome_to_response(outcome: Outcome) -> Result<WorkloadResponse, Status> {
     match outcome.rejection {
         Some(rejection) => Err(status::rejected(rejection, outcome.revision)),
         None => Ok(WorkloadResponse { revision: outcome.revision }),

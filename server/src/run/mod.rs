@@ -57,8 +57,8 @@ use fairlead_proto::v1::{
     access_server::AccessServer, bootstrap_server::BootstrapServer, cluster_server::ClusterServer,
     hosts_server::HostsServer, maintenance_server::MaintenanceServer, members_server::MembersServer,
     network_server::NetworkServer, objects_server::ObjectsServer, policies_server::PoliciesServer,
-    revocations_server::RevocationsServer, traffic_server::TrafficServer, workload_states_server::WorkloadStatesServer,
-    workloads_server::WorkloadsServer,
+    restarts_server::RestartsServer, revocations_server::RevocationsServer, traffic_server::TrafficServer,
+    workload_states_server::WorkloadStatesServer, workloads_server::WorkloadsServer,
 };
 use fairlead_server_dns as dns;
 use futures::future::BoxFuture;
@@ -379,8 +379,9 @@ async fn grpc_routes(
         .register_encoded_file_descriptor_set(fairlead_proto::DESCRIPTORS)
         .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
         .build_v1()?;
-    let workloads =
-        WorkloadsServer::new(WorkloadsService::from_objects(&objects)).max_decoding_message_size(512 * 1024);
+    let workloads = WorkloadsService::from_objects(&objects);
+    let restarts = RestartsServer::new(workloads.clone()).max_decoding_message_size(MAX_ADMIN_REQUEST);
+    let workloads = WorkloadsServer::new(workloads).max_decoding_message_size(512 * 1024);
     let hosts = HostsService {
         access: access.clone(),
         objects: objects.clone(),
@@ -396,6 +397,7 @@ async fn grpc_routes(
         .add_service(sync)
         .add_service(NodeDnsService::new(zone, sessions.consensus.clone(), sessions.cancel.clone()))
         .add_service(workloads)
+        .add_service(restarts)
         .add_service(BootstrapServer::new(access.clone()).max_decoding_message_size(MAX_ADMIN_REQUEST))
         .add_service(RevocationsServer::new(access.clone()).max_decoding_message_size(MAX_ADMIN_REQUEST))
         .add_service(NetworkServer::new(access.clone()).max_decoding_message_size(MAX_ADMIN_REQUEST))

@@ -1,0 +1,18 @@
+//! What only Fairlead's own crates need. It is not offered to other programs, and can change in any release.
+
+use crate::State;
+use crate::derive::selects;
+use fairlead_proto::model::Key;
+use fairlead_proto::v1::{Kind, Pod};
+
+/// Returns the Services that select `pod`.
+#[must_use]
+pub fn services_of(state: &State, pod: &Pod) -> Vec<Key> {
+    let namespace = pod.metadata.as_ref().map_or("", |metadata| metadata.namespace.as_str());
+    let candidates = state.services_selecting(pod).into_iter().map(|name| Key::new(Kind::Service, namespace, name));
+    let selects_pod = |key: &Key| {
+        let object = state.get(key);
+        object.as_ref().and_then(|object| object.as_service()).is_some_and(|service| selects(service, pod))
+    };
+    candidates.filter(selects_pod).collect()
+}
