@@ -1,4 +1,5 @@
-//! What only Fairlead's own crates need. It is not offered to other programs, and may change in any release.
+//! What only Fairlead's own crates need. It is not offered to other programs, and can change in any release.
 
 pub use crate::pods::workload::containers::lookup::{FoundContainer, Reach, ReachablePort};
+pub use crate::pods::workload::restart::protocol as restart;
 pub use crate::pods::workload::spec::compact_probe::parse as parse_probe;

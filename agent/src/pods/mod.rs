@@ -7,6 +7,7 @@
 //! May use `runtime`, `packet`, `cluster`, `kernel`, `host` and `services`.
 
 pub(crate) mod network;
+pub(crate) mod open_connections;
 pub(crate) mod policy;
 pub mod readiness;
 pub mod workload;

@@ -1,14 +1,16 @@
-//! Starts workload discovery and the hold socket.
+//! Starts workload discovery and the sockets for restarts and holds.
 
 use super::context::Context;
 use crate::dns::container_names;
 use crate::error::AgentError;
+use crate::pods::open_connections::OpenConnections;
 use crate::pods::workload::containers::link::EngineLink;
 use crate::pods::workload::containers::permission;
 use crate::pods::workload::discovered::Discovered;
 use crate::pods::workload::hold::{self, HoldContext};
 use crate::pods::workload::probe_link::ProbeLink;
 use crate::pods::workload::report::WorkloadReporter;
+use crate::pods::workload::restart::{self, RestartContext};
 use crate::pods::workload::{ContainerHost, LocalWorkloadsReceiver, WorkloadContext, WorkloadController};
 use crate::sync::SyncClient;
 use fairlead_proto::tasks::Tasks;
@@ -70,6 +72,22 @@ pub(super) fn start(
         container_names::watch(engines.clone(), shared.clone(), host.reporter(), config.state_dir.clone());
     let until_cancelled = cancel.clone().run_until_cancelled_owned(watch_names);
     tasks.spawn_infallible("container names", async move { until_cancelled.await.unwrap_or(()) });
+    let restart_context = RestartContext {
+        node: config.node_name.clone(),
+        cluster: hold_context.clone(),
+        discovered: workloads.discovered(),
+        aliases: workloads.aliases(),
+        engines: engines.clone(),
+        holds: workloads.restart_holds(),
+        connections: OpenConnections {
+            node: config.node_name.clone(),
+            shared: shared.clone(),
+            published: host.published.subscribe(),
+            namespace: config.netns.clone(),
+        },
+    };
+    let socket = config.state_dir.join(restart::protocol::SOCKET);
+    tasks.spawn_infallible("restart", restart::serve(socket, restart_context, cancel.clone()));
     let socket = config.state_dir.join(hold::SOCKET);
     let aliases = workloads.aliases();
     tasks.spawn_infallible("hold", hold::serve_with_sources(socket, hold_context, aliases, engines, cancel.clone()));

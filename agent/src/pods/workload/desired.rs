@@ -303,6 +303,16 @@ impl DesiredPods {
         self.departed.clone_from(origins);
     }
 
+    /// Treats the pods with these names and run IDs as stopping, if they run.
+    pub(super) fn mark_stopping(&mut self, runs: &[(NamespacedName, String)]) {
+        for (name, run) in runs {
+            let pod = self.pods.get_mut(name).filter(|pod| pod.run == *run && pod.state != WorkloadState::Stopped);
+            if let Some(pod) = pod {
+                pod.state = WorkloadState::Stopping;
+            }
+        }
+    }
+
     /// Returns the fields of a pod's probes that stay on this host.
     pub(crate) fn probe_extensions(&self, name: &NamespacedName) -> &[ProbeExtension] {
         self.probe_extensions.get(name).map(Vec::as_slice).unwrap_or_default()

@@ -9,6 +9,7 @@
 
 mod containers;
 
+pub(super) use containers::rescan;
 pub use containers::{ContainerAction, ContainerHold, ContainerSelector};
 
 use crate::cluster::view::shared::SharedView;
@@ -73,7 +74,7 @@ impl Transition {
 
     /// Returns whether the pod has reached the awaited state: terminating or deleted for a stop, and ready in
     /// `current_run` for a start.
-    fn is_done(self, pod: Option<&Pod>, current_run: &str) -> bool {
+    pub(super) fn is_done(self, pod: Option<&Pod>, current_run: &str) -> bool {
         let metadata = pod.and_then(|pod| pod.metadata.as_ref());
         let is_marked = metadata.is_some_and(|metadata| !metadata.deletion_timestamp.is_empty());
         let run = metadata
@@ -176,11 +177,11 @@ fn parse_request(line: &str) -> Option<(Transition, &str, Duration)> {
 
 impl HoldContext {
     /// Runs `work` until the timeout, and only while the agent is connected.
-    async fn within(
+    pub(super) async fn within<T>(
         &self,
         timeout: Duration,
-        work: impl Future<Output = Result<usize, String>>,
-    ) -> Result<usize, String> {
+        work: impl Future<Output = Result<T, String>>,
+    ) -> Result<T, String> {
         tokio::select! {
             result = tokio::time::timeout(timeout, work) => {
                 result.unwrap_or_else(|_| Err(format!("timed out after {} s", timeout.as_secs())))
@@ -229,7 +230,7 @@ impl HoldContext {
     }
 
     /// Waits until every live node has programmed `revision`.
-    async fn wait_programmed(&self, revision: u64, timeout: Duration) -> Result<(), String> {
+    pub(super) async fn wait_programmed(&self, revision: u64, timeout: Duration) -> Result<(), String> {
         let timeout_ms = u64::try_from(timeout.as_millis()).unwrap_or(u64::MAX);
         let mut connection = self.channel.clone();
         let result = loop {

@@ -22,6 +22,7 @@ pub(crate) mod probe_link;
 pub mod reconcile;
 pub mod replicas;
 pub mod report;
+pub(crate) mod restart;
 pub mod sockets;
 pub mod spec;
 pub mod systemd;
@@ -144,6 +145,7 @@ pub struct WorkloadController {
     /// The published ports as the engines have reported them, including those of departed containers.
     reported_ports: BTreeMap<Source, Vec<PublishedPort>>,
     probe_link: ProbeLink,
+    restart_holds: restart::Holds,
     sources: SourceStates,
     desired: Arc<DesiredPods>,
     discovered: watch::Sender<Option<Arc<Discovered>>>,
@@ -189,6 +191,7 @@ impl WorkloadController {
             departures: Departures::default(),
             reported_ports,
             probe_link: ProbeLink::default(),
+            restart_holds: restart::Holds::default(),
             sources,
             desired: Arc::default(),
             discovered: watch::Sender::default(),
@@ -227,6 +230,11 @@ impl WorkloadController {
         self.probe_link.clone()
     }
 
+    /// Returns the holds with which restarts drain workloads.
+    pub(crate) fn restart_holds(&self) -> restart::Holds {
+        self.restart_holds.clone()
+    }
+
     /// Runs until cancelled.
     pub async fn run(mut self, cancel: CancellationToken) {
         let (scan_sender, mut scans) = mpsc::channel(SCAN_CHANNEL_CAPACITY);
@@ -260,6 +268,7 @@ impl WorkloadController {
         }
         let mut channel = self.context.channel.clone();
         let mut exec_denied = self.probe_link.exec_denied.subscribe();
+        let mut restart_holds = self.restart_holds.subscribe();
         let mut wait = Duration::ZERO;
         loop {
             tokio::select! {
@@ -273,6 +282,7 @@ impl WorkloadController {
                 Some(()) = OptionFuture::from(departure_watch.as_mut().map(DepartureWatch::changed)) => {}
                 changed = channel.changed() => if changed.is_err() { return },
                 Ok(()) = exec_denied.changed() => {}
+                Ok(()) = restart_holds.changed() => self.stale = true,
                 Some(joined) = source_tasks.join_next() => drop(output_or_log("workload source", joined)),
                 () = tokio::time::sleep(wait) => {}
             }
@@ -351,6 +361,7 @@ impl WorkloadController {
             owners.as_ref().unwrap_or(&Owners::default()),
         );
         desired.mark_departed(&self.departures.workloads);
+        desired.mark_stopping(&self.restart_holds.runs());
         self.desired = Arc::new(desired);
         if !self.engines.states().any(SourceState::is_pending) {
             self.engine_link.has_scanned.send_if_modified(|has_scanned| !std::mem::replace(has_scanned, true));

@@ -27,6 +27,8 @@ const DETACHED_LIMIT: Duration = Duration::from_secs(5 * 60);
 const ATTACHED_LIMIT: Duration = Duration::from_secs(60 * 60);
 /// How long a request waits for an engine that is not known to have any of its containers.
 const UNRELATED_ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long a restart waits for an engine that has some of its containers.
+const RESCAN_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of containers that an error names.
 const MAX_NAMED: usize = 5;
 
@@ -42,7 +44,7 @@ pub enum ContainerSelector {
 }
 
 impl ContainerSelector {
-    fn matches(&self, container: &ListedContainer) -> bool {
+    pub(in crate::pods::workload) fn matches(&self, container: &ListedContainer) -> bool {
         match self {
             Self::Name(name) => container.name == *name || container.workload == *name,
             Self::ComposeProject(project) => container.project.as_ref() == Some(project),
@@ -74,11 +76,7 @@ pub(super) struct ContainerRequest {
 impl ContainerRequest {
     /// Serves the request and writes the response to `stream`.
     pub async fn serve(&self, mut stream: UnixStream, context: &HoldContext, link: &EngineLink) {
-        let mut number = 0;
-        link.requests.send_modify(|requests| {
-            requests.latest += 1;
-            number = requests.latest;
-        });
+        let number = trigger_scans(link);
         let (timeout, mut obstacles) = (self.timeout.min(MAX_TIMEOUT), Vec::new());
         let mut remark = String::new();
         let work = async {
@@ -223,6 +221,31 @@ impl ContainerRequest {
         let unready = running().filter(|container| !is_ready(container));
         obstacles.extend(unready.map(|container| format!("{} has no ready pod", container.name)));
         obstacles
+    }
+}
+
+/// Makes each engine's task scan it, and returns the number of that request.
+fn trigger_scans(link: &EngineLink) -> u64 {
+    let mut number = 0;
+    link.requests.send_modify(|requests| {
+        requests.latest += 1;
+        number = requests.latest;
+    });
+    number
+}
+
+/// Waits until the inventories show the selected containers as they are now.
+pub(in crate::pods::workload) async fn rescan(
+    selectors: Vec<ContainerSelector>,
+    context: &HoldContext,
+    link: &EngineLink,
+) -> Result<(), String> {
+    let request = ContainerRequest { action: ContainerAction::Start, selectors, timeout: RESCAN_TIMEOUT };
+    let mut obstacles = Vec::new();
+    let scan = request.scan(context, link, trigger_scans(link), &mut obstacles);
+    match tokio::time::timeout(request.timeout, scan).await {
+        Ok(containers) => containers.map(drop),
+        Err(_) => Err(obstacles.into_iter().next().unwrap_or_else(|| "a container engine does not answer".to_owned())),
     }
 }
 
