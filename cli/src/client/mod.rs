@@ -91,6 +91,8 @@ pub enum Verb {
     Delete(Box<delete::DeleteArgs>),
     /// Wait until objects meet a condition
     Wait(Box<wait::WaitArgs>),
+    /// Restart or deploy a unit, container or Compose project on this host without losing requests
+    Restart(verbs::restart::RestartArgs),
     /// Take pods or nodes out of service without dropping connections
     Drain(drain::DrainArgs),
     /// Move a Service's LoadBalancer address to its preferred node, or to another one
@@ -296,6 +298,7 @@ async fn dispatch(global: &GlobalOptions, verb: Verb, command_tree: fn() -> Comm
         Verb::Describe(args) => describe::run(global, &args).await,
         Verb::Delete(args) => delete::run(global, &args).await,
         Verb::Wait(args) => Progress::during("waiting for the condition", wait::run(global, &args)).await,
+        Verb::Restart(args) => verbs::restart::run(&args).await.map_err(installation::command_failure),
         Verb::Drain(args) => Progress::during("draining", drain::run(global, &args)).await,
         Verb::Move(args) => move_address::run(global, &args).await,
         Verb::Expose(args) => expose::run(global, &args).await,

@@ -1,15 +1,12 @@
 //! The `fairlead agent hold` command. It talks only to the local agent, so it needs no cluster credentials.
 
 use crate::options::duration;
+use crate::system::command::run_to_end;
 use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use fairlead_agent::workload::hold::{self, ContainerAction, ContainerHold, ContainerSelector, Transition};
-use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
 use std::ffi::OsString;
-use std::io;
 use std::path::Path;
-use std::process::ExitStatus;
 use std::time::Duration;
 use tokio::process::Command;
 use tokio::signal::unix::{self, SignalKind};
@@ -109,19 +106,5 @@ impl HoldArgs {
             tokio::time::sleep(self.linger).await;
         }
         Ok(hold)
-    }
-}
-
-/// Runs `command` and passes SIGTERM on to it. Exiting instead would end the hold while the command stops containers.
-async fn run_to_end(command: &mut Command, terminate: &mut unix::Signal) -> io::Result<ExitStatus> {
-    let mut child = command.spawn()?;
-    loop {
-        tokio::select! {
-            status = child.wait() => return status,
-            _ = terminate.recv() => {}
-        }
-        if let Some(pid) = child.id().and_then(|id| i32::try_from(id).ok()) {
-            let _ = kill(Pid::from_raw(pid), Signal::SIGTERM);
-        }
     }
 }

@@ -7,7 +7,7 @@ use clap::Command;
 /// The headings in the help of `fairlead` itself, each with its commands.
 const GROUPS: [(&str, &[&str]); 7] = [
     ("Set-up commands", &["init", "join", "leave", "expose", "dns", "network", "policy"]),
-    ("Basic commands", &["get", "describe", "apply", "create", "edit", "delete"]),
+    ("Basic commands", &["get", "describe", "restart", "apply", "create", "edit", "delete"]),
     (
         "Troubleshooting commands",
         &["check", "why", "status", "top", "ui", "events", "trace", "connectivity", "dataplane", "debug"],

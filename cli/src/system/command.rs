@@ -1,8 +1,9 @@
-//! Runs external commands with a time limit.
+//! Runs external commands. All but a user's own have a time limit.
 
 use std::io::Write as _;
-use std::process::Stdio;
+use std::process::{ExitStatus, Stdio};
 use std::time::Duration;
+use tokio::signal::unix::Signal;
 
 /// Runs a command and returns its standard output. Blocks.
 ///
@@ -40,4 +41,21 @@ pub fn run(program: &str, arguments: &[&str], input: &str, timeout: Duration) ->
 pub fn change(program: &str, arguments: &[&str]) -> anyhow::Result<String> {
     let result = run(program, arguments, "", Duration::from_secs(150));
     result.map_err(|error| anyhow::anyhow!("`{program} {}` failed: {error}", arguments.join(" ")))
+}
+
+/// Runs a user's command and passes SIGTERM on to it. Exiting instead would end a drain while the command stops programs.
+///
+/// # Errors
+/// Fails if the command cannot be started.
+pub async fn run_to_end(command: &mut tokio::process::Command, terminate: &mut Signal) -> std::io::Result<ExitStatus> {
+    let mut child = command.spawn()?;
+    loop {
+        tokio::select! {
+            status = child.wait() => return status,
+            _ = terminate.recv() => {}
+        }
+        if let Some(pid) = child.id().and_then(|id| i32::try_from(id).ok()) {
+            let _ = nix::sys::signal::kill(nix::unistd::Pid::from_raw(pid), nix::sys::signal::Signal::SIGTERM);
+        }
+    }
 }

@@ -66,6 +66,13 @@ pub async fn notify_ready() {
     }
 }
 
+/// Asks systemd to let the unit's start or stop take `more` time from now.
+pub async fn extend_timeout(more: Duration) {
+    if std::env::var_os("NOTIFY_SOCKET").is_some() {
+        send(format!("EXTEND_TIMEOUT_USEC={}", more.as_micros())).await;
+    }
+}
+
 /// Returns a third of systemd's watchdog timeout, or `None` if the watchdog is not enabled for this process.
 fn watchdog_interval() -> Option<Duration> {
     let timeout_micros: u64 = std::env::var("WATCHDOG_USEC").ok()?.parse().ok()?;

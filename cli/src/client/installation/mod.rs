@@ -5,6 +5,7 @@
 //! - A `plan` has what the user has chosen, and the `record` has how far it was carried out.
 
 pub mod addresses;
+pub mod companion;
 pub mod config_file;
 pub mod firewall;
 pub mod hosts_client;

@@ -1,6 +1,7 @@
 //! Removes what an installation has put on this host, once its daemons have stopped.
 
 use super::program;
+use crate::client::installation::companion::Companion;
 use crate::client::installation::installed::{Installed, Settings};
 use crate::client::installation::layout::{
     ADMIN_LINK, AGENT, BACKUP_DIR, DAEMONS, DIRECTORIES, Daemon, EXPOSED_HEADER, RECORD, SERVER, STATE_ROOT,
@@ -43,6 +44,7 @@ pub fn describe(record: &Record, installed: &Installed) -> Vec<String> {
         lines.push(format!("the node's rules, and its state and key in {}", installed.agent.data_dir().display()));
     }
     lines.extend(exposed_workloads(&installed.agent).iter().map(|path| format!("the exposure {}", path.display())));
+    lines.extend(Companion::all().iter().map(|companion| format!("the drain of {}", companion.unit())));
     let configured = installed.both().into_iter().filter(|settings| !settings.file.is_empty());
     lines.extend(configured.map(|settings| format!("the settings in {}", settings.daemon.config)));
     lines.extend(record.openings.iter().map(|opening| format!("the firewall's rule for port {}", opening.port)));
@@ -93,6 +95,7 @@ pub async fn run(record: &Record, installed: &Installed, steps: Steps) -> anyhow
     if steps.begin("Deleting the data, credentials and configuration") {
         installed.both().into_iter().try_for_each(delete_data)?;
         exposed_workloads(&installed.agent).iter().try_for_each(remove)?;
+        Companion::all().iter().try_for_each(Companion::remove)?;
         DAEMONS.map(|daemon| daemon.token_file).into_iter().chain([ADMIN_LINK]).try_for_each(remove)?;
         if record.owns_backups {
             files::entries(BACKUP_DIR).iter().try_for_each(remove)?;

@@ -29,6 +29,7 @@ pub mod patch;
 pub mod policy;
 pub mod prune;
 pub mod repair;
+pub mod restart;
 pub mod snapshot;
 pub mod sort;
 pub mod status;

@@ -5,7 +5,7 @@
 
 use super::container::{self, ContainerPort};
 use super::local_service::ServiceWriter;
-use super::{ExposeArgs, parse_pairs, remove, workload_file};
+use super::{ExposeArgs, drain, parse_pairs, remove, workload_file};
 use crate::client::installation::hosts_client::{OwnIdentity, known_servers};
 use crate::client::installation::installed::Installed;
 use crate::client::installation::layout::EXPOSED_HEADER;
@@ -245,11 +245,13 @@ pub async fn run(global: &GlobalOptions, args: &ExposeArgs, source: &Source<'_>)
     let existing = exposure.manifest(before.clone());
     let has_port = spec_of(&before).is_some_and(|spec| exposed::find_port(spec, port, &exposure.protocol).is_some());
     let needs_change = existing.as_ref().is_some_and(|service| !has_port || writer.differs_from_flags(service));
-    if args.write.dry_run != DryRun::None {
-        let steps = Steps { dry_run: true };
+    let steps = Steps { dry_run: args.write.dry_run != DryRun::None };
+    let set_up_drain = || drain::set_up(exposure.unit.as_ref()?, args.no_drain, steps);
+    if steps.dry_run {
         existing.is_none().then(|| steps.begin(&format!("Creating service/{}", exposure.name)));
         needs_change.then(|| steps.begin(&format!("Changing service/{}", exposure.name)));
         is_file_changed.then(|| steps.begin(&format!("Writing {}", path.display())));
+        set_up_drain();
         return Ok(());
     }
     match &existing {
@@ -261,6 +263,7 @@ pub async fn run(global: &GlobalOptions, args: &ExposeArgs, source: &Source<'_>)
         let written = files::replace_keeping_access(&path, text.as_bytes());
         written.with_context(|| format!("failed to write {}", path.display()))?;
     }
+    let drain_notice = set_up_drain();
     let is_probe_changed = is_file_changed && old_text.is_some() && exposure.probe.is_some();
     if is_probe_changed && endpoint.is_some() {
         sleep(PROBE_CHANGE_TIME).await;
@@ -281,6 +284,7 @@ pub async fn run(global: &GlobalOptions, args: &ExposeArgs, source: &Source<'_>)
     print_result(DisplayObject { resource: &SERVICES, value: service }, &action, &format).map_err(request_error)?;
     if args.write.output.is_none() {
         summary.iter().for_each(|line| println!("  {line}"));
+        drain_notice.inspect(|notice| println!("{notice}"));
         println!("To undo this, repeat the command with --remove.");
     }
     Ok(())

@@ -1,6 +1,7 @@
 //! The `expose` command: creates a Service from a pod's labels or another object's selector.
 
 mod container;
+mod drain;
 mod local;
 mod local_service;
 mod remove;
@@ -78,6 +79,9 @@ pub struct ExposeArgs {
     /// Priority of this host's port, unit or container; with a lower one than the others, it is a backup [default: 0]
     #[arg(long, allow_negative_numbers = true)]
     priority: Option<i32>,
+    /// Do not drain the unit before systemd stops or restarts it, and remove that drain if it is set up
+    #[arg(long)]
+    no_drain: bool,
     /// Take this host's port, unit or container out of the Service again, or only its --port. A port that no other host
     /// exposes is removed from the Service, and the Service with its last port
     #[arg(long)]
@@ -110,6 +114,9 @@ impl ExposeArgs {
 /// # Errors
 /// Fails if no object is named. Otherwise returns the failures of all objects that could not be exposed.
 pub async fn run(global: &GlobalOptions, args: &ExposeArgs) -> Result<(), Failure> {
+    if args.no_drain && !matches!(local::Source::parse(&args.target), Some(local::Source::Unit(_))) {
+        return Err(Failure::local("--no-drain is only for a unit of this host"));
+    }
     if let Some(source) = local::Source::parse(&args.target) {
         return local::run(global, args, &source).await.map_err(crate::client::installation::command_failure);
     }

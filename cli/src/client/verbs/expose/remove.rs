@@ -44,6 +44,7 @@ pub(super) async fn run(writer: &ServiceWriter<'_>, directory: &Path) -> anyhow:
     if steps.dry_run {
         return Ok(());
     }
+    super::drain::remove_unused(directory)?;
     let after = wait_until_gone(writer, &ports).await?;
     for port in &ports {
         if after.unused_ports.contains(port) {
