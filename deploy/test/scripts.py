@@ -63,6 +63,7 @@ SCRIPTS = [
     deployment("site", "site traffic dns units reset"),
     deployment("tutorial", "tutorial"),
     deployment("engines", "engines"),
+    deployment("help", "help"),
     *(deployment(f"lifecycle-{seed}", "dhcp lifecycle", SEEDS=str(seed)) for seed in LIFECYCLE_SEEDS),
     *map(jepsen, JEPSEN_SCENARIOS.split()),
     make("deploy/ansible", "test-deploy", f"PHASES={ANSIBLE_PHASES}"),

@@ -83,10 +83,10 @@ class Machine(Host):
         """Starts a program. Its log is named MACHINE-NAME."""
         return super().start(f"{self.name}-{name}", *command)
 
-    def stop(self, process: Process) -> None:
+    def stop(self, process: Process, number: signal.Signals = signal.SIGTERM) -> None:
         """Ends a program of this machine. `Process.stop` would end only nsenter, which passes no signal on."""
         for child in Path(f"/proc/{process.pid}/task/{process.pid}/children").read_text().split():
-            os.kill(int(child), signal.SIGTERM)
+            os.kill(int(child), number)
         process.wait()
 
     def answers_dns(self) -> bool:

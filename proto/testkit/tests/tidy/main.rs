@@ -4,6 +4,7 @@
 mod dependencies;
 mod documents;
 mod endpoint_flags;
+mod help_examples;
 mod install;
 mod mistakes;
 mod setup;
