@@ -37,6 +37,8 @@ def expose_container(lab: Lab, start_engine: Callable[[Machine], None]) -> None:
     lab.administrator_shell("fairlead expose container shop-web-1 --name shop --port 80 --probe http:/", host)
     lab.machines[1].shell("unset KUBECONFIG; fairlead expose container shop-web-1 --name shop --port 80 --probe http:/")
     expect_answers(lab, "shop", {"m1-1", "m2-1"})
+    check_node_port(lab)
+    check_replaced_label(lab)
     check_recreation(lab)
     check_invalid_file(lab)
 
@@ -51,6 +53,32 @@ def expose_container(lab: Lab, start_engine: Callable[[Machine], None]) -> None:
     run_container(host, "hidden", "bridge")
     expect_refusal(lab, "hidden --port 80", "publishes no port")
     check_pod_network(lab, "docker" if start_engine is start_docker else "podman")
+
+
+def check_node_port(lab: Lab) -> None:
+    """The exposed Service's target port is a name."""
+    lab.administrator_shell("fairlead expose service shop --name public --type NodePort")
+    lab.cluster.program_a_change()
+    node_port = lab.cluster.api("/api/v1/namespaces/default/services/public")["spec"]["ports"][0]["nodePort"]
+    with lab.lan.entered():
+        answers = {request(f"{lab.machines[0].address}:{node_port}") for _ in range(30)}
+    lab.expect("a Service made from an exposed one reaches its pods", differs(answers, {"m1-1", "m2-1"}))
+
+
+def check_replaced_label(lab: Lab) -> None:
+    host, file = lab.machines[0], "/etc/fairlead/workloads.d/web.yaml"
+    warning = "pod web-m1 (docker shop-web-1) needs app=web to be in default/web"
+
+    def warning_commands() -> list[str]:
+        commands = (["check"], ["why", "web"])
+        return [command[0] for command in commands if warning in lab.cluster.cli(*command, check=False).output]
+
+    lab.administrator_shell("fairlead create service clusterip web --tcp 80")
+    for labels, expected in (("{tier: front}", ["check", "why"]), ("{app: web, tier: front}", [])):
+        host.write(file, f"{{name: web, container: shop-web-1, ports: [80], labels: {labels}}}")
+        lab.eventually(f"{labels} is named by {expected}", lambda wanted=expected: differs(warning_commands(), wanted))
+    host.path(file).unlink()
+    lab.eventually("a pod ends with its file", lambda: differs("web-m1" in pod_uids(lab), False))
 
 
 def check_recreation(lab: Lab) -> None:
