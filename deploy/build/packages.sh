@@ -39,7 +39,7 @@ for purpose in "$@"; do
     tools) packages+=(bind9-dnsutils curl nginx openssl util-linux) ;;
     databases) packages+=(mariadb-server patroni postgresql python3-psycopg python3-psycopg-pool python3-pymysql python3-redis redis-sentinel redis-server) ;;
     recipes)
-      packages+=(awscli dbus-daemon dnsmasq-base galera-4 haproxy hcloud-cli jq keepalived lego openssh-client openssh-server pebble rsync systemd) ;;
+      packages+=(age awscli dbus-daemon dnsmasq-base galera-4 haproxy hcloud-cli jq keepalived lego openssh-client openssh-server pebble rsync systemd) ;;
     browser) packages+=(chromium chromium-driver fonts-dejavu-core) ;;
     differential) packages+=(ca-certificates etcd-server openssl python3-venv) ;;
     ci) packages+=(rsync) ;;

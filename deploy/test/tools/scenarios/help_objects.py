@@ -6,6 +6,7 @@ from deploy.harness.objects import policy_manifest
 from deploy.harness.sandbox import HOME
 from deploy.test.dns.outside import start_nginx
 from deploy.test.tools.help_site import Site, answers, field_is, is_gone, scenario
+from deploy.test.tools.machine import Machine
 
 WEB = "web.default.svc.cluster.local"
 
@@ -165,15 +166,21 @@ def removals(site: Site) -> None:
     site.example("fairlead delete pods -l app=web -n staging", f"fairlead get pod web-1; {is_deleted}")
     # A drain is refused unless every Service has another replica.
     site.shell("fairlead delete service nginx")
-    site.n1.write("/etc/fairlead/workloads.d/web.json", json.dumps({"name": "web", "ports": [8080]}))
-    site.wait_for(f"fairlead get endpoints web | grep {site.n1.address}:8080")
     serves = f"fairlead get endpoints web | grep {site.n2.address}:8080"
-    site.example("fairlead drain node node2", f"! {serves}")
-    site.example("fairlead drain node node2 --undo", serves)
+    add_workload(site, site.n1)
     site.example(
         "fairlead drain pod web-1 --grace 60s",
         f"{field_is('pod web-1', '.metadata.deletionGracePeriodSeconds', '60')}; ! {serves}",
     )
+    # Only workloads return after a drain.
+    add_workload(site, site.n2)
+    site.example("fairlead drain node node2", f"! {serves}")
+    site.example("fairlead drain node node2 --undo", serves)
+
+
+def add_workload(site: Site, machine: Machine) -> None:
+    machine.write("/etc/fairlead/workloads.d/web.json", json.dumps({"name": "web", "ports": [8080]}))
+    site.wait_for(f"fairlead get endpoints web | grep {machine.address}:8080")
 
 
 @scenario("help-traffic", "the help's examples on addresses and policies have their effect")
