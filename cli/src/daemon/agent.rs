@@ -235,9 +235,16 @@ enum AgentCommand {
     Cleanup,
     /// Answer node-local DNS queries whenever the agent is not running. Run it as the agent's user, with the same settings
     DnsStandby,
-    /// Delay a systemd unit's stop until no node sends new connections to its pods (use as the first ExecStop=), or its
-    /// start until they receive traffic (use with --start as ExecStartPost=). For containers, drain them, run the command
-    /// that replaces them, and wait until they receive traffic
+    /// Delay a unit's stop or a container's replacement until no node sends it new connections, and wait until all nodes
+    /// use it again. `fairlead restart` and `fairlead expose unit` do that for you, and also make hosts take turns
+    ///
+    /// To use it in a unit, add these lines to its [Service] section, before any other ExecStop=. The prefix -+ runs the
+    /// command as root, and keeps its failure from stopping the unit:
+    ///
+    /// ExecStop=-+fairlead agent hold %n
+    ///
+    /// ExecStartPost=-+fairlead agent hold --start %n
+    #[allow(rustdoc::broken_intra_doc_links, clippy::doc_markdown, reason = "the help quotes a unit file")]
     Hold(HoldArgs),
     /// Renew this node's certificate now, for example after `fairlead cert rotate client`. Restart a running agent to
     /// use the new certificate
