@@ -31,6 +31,7 @@ rows=() json=() title="" begun=0 result=FAILED
 . ./deploy_release_upgrade.sh
 . ./deploy_engines.sh
 . ./deploy_help.sh
+. ./deploy_week.sh
 
 finish() {
   local status=$?

@@ -13,6 +13,12 @@ web_container() {
   echo "run --detach --network host --stop-signal KILL $labels $image /bin/busybox httpd -f -p $2 -h /www"
 }
 
+install_podman() {
+  on "$1" 'mkdir /etc/containers; cat > /etc/containers/containers.conf' < engines/containers.conf
+  on "$1" 'cat > /etc/containers/storage.conf' < engines/storage.conf
+  install_packages "$1" podman crun "${@:2}"
+}
+
 install_engines() {
   mkdir -p "$run/image/bin" "$run/image/www"
   cp /bin/busybox "$run/image/bin"
@@ -20,10 +26,8 @@ install_engines() {
   tar -c -C "$run/image" . | on flh2 'cat > /srv/image.tar'
   # The hosts are containers themselves, on an overlay file system and without a kernel keyring.
   on flh1 'mkdir /etc/docker; cat > /etc/docker/daemon.json' < engines/daemon.json
-  on flh2 'mkdir /etc/containers; cat > /etc/containers/containers.conf' < engines/containers.conf
-  on flh2 'cat > /etc/containers/storage.conf' < engines/storage.conf
   install_packages flh1 docker.io
-  install_packages flh2 podman crun uidmap dbus-user-session systemd-container
+  install_podman flh2 uidmap dbus-user-session systemd-container
   succeeds flh1 'systemctl start docker'
   succeeds flh2 "podman import /srv/image.tar $image"
 }

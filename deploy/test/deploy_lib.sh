@@ -148,6 +148,11 @@ spec:
   ports: [{port: 80, targetPort: 8080}]
 YAML
 }
+# The lines for a unit that `agent hold --help` shows.
+hold_lines() {
+  echo '[Service]'
+  "$fairlead" agent hold --help | grep -o 'ExecSt[A-Za-z]*=-+fairlead agent hold.*%n'
+}
 # unit_begin NAME…: a plain unit that is a workload by the example's drop-in, and one service in front of them
 unit_begin() {
   local one
@@ -159,7 +164,7 @@ Description=A workload that knows nothing of Fairlead
 ExecStart=/usr/bin/python3 /opt/load.py serve 8081
 DynamicUser=yes
 UNIT
-    sed 's/app=web/app=plain/; s/8080/8081/' ../examples/workloads/unit.conf |
+    { sed 's/app=web/app=plain/; s/8080/8081/' ../examples/workloads/unit.conf; hold_lines; } |
       on "$one" 'mkdir -p /etc/systemd/system/plain.service.d; cat > /etc/systemd/system/plain.service.d/fairlead.conf; systemctl daemon-reload; systemctl start plain'
   done
   service | sed 's/web/plain/' | fl apply -f - --wait=programmed > /dev/null

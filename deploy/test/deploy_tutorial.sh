@@ -113,6 +113,11 @@ follow_tutorial() {
   for host in $three; do serves "$host" http://hello/ "$three" || fail "$host does not reach every endpoint by name"; done
   run_section "Add a LoadBalancer address"
   held "every host reaches every endpoint"
+  step "a deployment"
+  run_section "Deploy a new release"
+  said "hello.service is ready, and all nodes use it"
+  serves flh1 http://hello/ "$three" || fail "not every host serves after the deployment"
+  held "every host restarts, and serves again"
   step "reboot of all hosts"
   for host in $three; do $hosts cut "$host"; done
   for host in $three; do boot_host "$host"; done

@@ -64,6 +64,8 @@ SCRIPTS = [
     deployment("tutorial", "tutorial"),
     deployment("engines", "engines"),
     deployment("help", "help"),
+    deployment("week", "week"),
+    deployment("restarts", "restarts"),
     *(deployment(f"lifecycle-{seed}", "dhcp lifecycle", SEEDS=str(seed)) for seed in LIFECYCLE_SEEDS),
     *map(jepsen, JEPSEN_SCENARIOS.split()),
     make("deploy/ansible", "test-deploy", f"PHASES={ANSIBLE_PHASES}"),

@@ -147,6 +147,36 @@ fn agent_hold_drains_containers_around_a_command() {
 }
 
 #[test]
+fn restart_replaces_containers_and_changes_nothing_if_it_cannot() {
+    let mut host = Host::start();
+    let dir = host.cluster.dir.path().to_owned();
+    let restart = |target: &str, script: &str| {
+        let mut command = Command::new(FAIRLEAD);
+        command.current_dir(&dir).args(["restart", "--state-dir", "agent"]).args(target.split(' '));
+        let output = run(command.args(["--", "sh", "-ec", script]), "");
+        (output.status.code(), text(&output.stdout) + &text(&output.stderr))
+    };
+    for (target, start) in [("compose shop", "t2"), ("web", "t3"), ("container/shop-web-1", "t3")] {
+        let (code, output) = restart(target, &format!("echo {start} > new; mv new started"));
+        assert!(code == Some(0) && output.contains("Draining") && output.contains("all nodes use it"), "{output}");
+        assert_eq!(host.serving_run(), Some(format!("c1@{start}")), "{target}");
+    }
+
+    let (code, output) = restart("web", "exit 3");
+    assert!(code == Some(1) && output.contains("failed (exit status: 3)"), "{output}");
+    eventually("the container returns after a failed command", || host.serving_run());
+    let (code, output) = restart("wbe", "touch ran");
+    assert!(
+        code == Some(1) && output.contains("wbe is not a workload on this host; it has container shop-web-1"),
+        "{output}"
+    );
+    host.agent.kill_9();
+    let (code, output) = restart("web", "touch ran");
+    assert!(code == Some(1) && output.contains("nothing was restarted"), "{output}");
+    assert!(!dir.join("ran").exists());
+}
+
+#[test]
 fn pod_of_a_published_container_shows_the_port_that_answers() {
     let host = Host::start();
     let pod = host.pod();

@@ -5,8 +5,12 @@ use crate::common::{Cluster, FAIRLEAD, Process, eventually, run, service, text};
 use fairlead_proto::model::workload::{HASH, MIRROR, ORIGIN, SOURCE};
 use fairlead_proto::tls::{self, Credentials, SERVER_NAME, Transport};
 use fairlead_proto::token::JoinToken;
+use fairlead_proto::v1::restarts_client::RestartsClient;
 use fairlead_proto::v1::workloads_client::WorkloadsClient;
-use fairlead_proto::v1::{Container, DeletePodRequest, ObjectMeta, Pod, PodSpec, TellRequest, WritePodRequest};
+use fairlead_proto::v1::{
+    Container, DeletePodRequest, ObjectMeta, Pod, PodSpec, TakeTurnRequest, TellRequest, TurnUpdate, UpdateTurnRequest,
+    WritePodRequest,
+};
 use fairlead_testkit::bus::{Daemon, SharedUnits, Systemd, UnitState};
 use serde_json::Value;
 use std::io::{BufRead as _, BufReader, Write as _};
@@ -485,4 +489,60 @@ fn node_can_write_only_its_own_workloads() {
     let is_node_warning = |event: &Value| event["involvedObject"]["name"] == "n1" && event["type"] == "Warning";
     assert_eq!(reported.map(is_node_warning).collect::<Vec<_>>(), [true, true], "{events}");
     assert!(Path::new(&cluster.data_dir(0).join("audit.log")).exists());
+}
+
+#[test]
+fn node_gets_restart_turns_only_for_services_that_it_serves() {
+    let cluster = Cluster::start_secure(1, &[]);
+    let join_token: JoinToken = cluster.ok(&["token", "create"], "").trim().parse().unwrap();
+    cluster.ok(&["apply", "-f", "-"], &service("web"));
+    let address = cluster.grpc(0);
+    let holder = || {
+        text(
+            &cluster.run(&["get", "lease", "fairlead-restart-web", "-o", "jsonpath={.spec.holderIdentity}"], "").stdout,
+        )
+    };
+    let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build().unwrap();
+    runtime.block_on(async {
+        let channel_of = async |node| {
+            let credentials = fairlead_proto::enroll::enroll_node(&address, &join_token, node).await.unwrap();
+            connect(&address, &credentials).await
+        };
+        let (own, other) = (channel_of("n1").await, channel_of("n2").await);
+        let pod = workload_pod("web-n1", "n1", |pod| {
+            pod.metadata.as_mut().unwrap().labels = [("app".into(), "web".into())].into()
+        });
+        let write = WritePodRequest { node: "n1".into(), pod: Some(pod), uid: String::new() };
+        WorkloadsClient::new(own.clone()).write_pod(write).await.unwrap();
+        let (mut n1, mut n2) = (RestartsClient::new(own), RestartsClient::new(other));
+        let take = |node: &str| TakeTurnRequest {
+            node: node.into(),
+            workload: "web.service".into(),
+            pods: vec!["default/web-n1".into()],
+            ..TakeTurnRequest::default()
+        };
+        let release = |node: &str| UpdateTurnRequest {
+            node: node.into(),
+            workload: "web.service".into(),
+            services: vec!["default/web".into()],
+            update: TurnUpdate::Release.into(),
+            ..UpdateTurnRequest::default()
+        };
+
+        assert_eq!(n2.take_turn(take("n1")).await.unwrap_err().code(), Code::PermissionDenied);
+        assert!(n2.take_turn(take("n2")).await.unwrap().into_inner().services.is_empty(), "the pod is another node's");
+        let too_many = TakeTurnRequest { pods: vec!["default/web-n1".into(); 101], ..take("n1") };
+        assert_eq!(n1.take_turn(too_many).await.unwrap_err().code(), Code::InvalidArgument);
+        assert_eq!(holder(), "");
+
+        assert_eq!(n1.take_turn(take("n1")).await.unwrap().into_inner().services, ["default/web"]);
+        assert_eq!(n2.update_turn(release("n1")).await.unwrap_err().code(), Code::PermissionDenied);
+        n2.update_turn(release("n2")).await.unwrap();
+        assert_eq!(holder(), "n1", "only the holder ends a turn");
+        n1.update_turn(release("n1")).await.unwrap();
+    });
+    assert!(
+        !cluster.ok(&["get", "leases", "-o", "name"], "").contains("fairlead-restart"),
+        "a turn leaves nothing behind"
+    );
 }
