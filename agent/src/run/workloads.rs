@@ -8,9 +8,11 @@ use crate::pods::workload::containers::link::EngineLink;
 use crate::pods::workload::containers::permission;
 use crate::pods::workload::discovered::Discovered;
 use crate::pods::workload::hold::{self, HoldContext};
+use crate::pods::workload::inactive::InactiveReporter;
 use crate::pods::workload::probe_link::ProbeLink;
 use crate::pods::workload::report::WorkloadReporter;
 use crate::pods::workload::restart::{self, RestartContext};
+use crate::pods::workload::systemd::Bus;
 use crate::pods::workload::{ContainerHost, LocalWorkloadsReceiver, WorkloadContext, WorkloadController};
 use crate::sync::SyncClient;
 use fairlead_proto::tasks::Tasks;
@@ -58,6 +60,7 @@ pub(super) fn start(
         report: report.clone(),
         published: host.published.clone(),
     };
+    let reads_unit_files = settings.systemd == Bus::Auto;
     let workloads = WorkloadController::new(settings, context).map_err(AgentError::Config)?;
     let container_host = host.controller.as_ref().map(|controller| ContainerHost {
         namespace: config.netns.clone(),
@@ -65,6 +68,19 @@ pub(super) fn start(
         network: controller.subscribe_network(),
     });
     let workloads = workloads.with_engines(engines.clone(), container_host).with_boot_name(boot_name);
+    let (inactive, inactive_rx) = watch::channel(None);
+    let inactive_reporter = InactiveReporter {
+        node: config.node_name.clone(),
+        state_dir: config.state_dir.clone(),
+        reads_unit_files,
+        discovered: workloads.discovered(),
+        units: workloads.unit_outcomes(),
+        engines: engines.inventories.subscribe(),
+        requests: engines.requests.subscribe(),
+        report: inactive,
+    };
+    let until_cancelled = cancel.clone().run_until_cancelled_owned(inactive_reporter.run());
+    tasks.spawn_infallible("inactive workloads", async move { until_cancelled.await.unwrap_or(()) });
     let report_denials = permission::report(engines.inventories.subscribe(), host.reporter());
     let until_cancelled = cancel.clone().run_until_cancelled_owned(report_denials);
     tasks.spawn_infallible("engine permissions", async move { until_cancelled.await.unwrap_or(()) });
@@ -95,5 +111,5 @@ pub(super) fn start(
     let discovery =
         Discovery { locals: locals_rx, probe_link, discovered: workloads.discovered(), channel: channel_rx };
     tasks.spawn_infallible("workload", workloads.run(cancel.clone()));
-    Ok((sync.with_workloads(report, channel), discovery))
+    Ok((sync.with_workloads(report, channel).with_inactive_workloads(inactive_rx), discovery))
 }

@@ -12,7 +12,7 @@ use crate::services::outlier::Ejections;
 use crate::services::reconcile::status::AgentStatus;
 use fairlead_proto::MAX_MESSAGE_BYTES;
 use fairlead_proto::internal::v1::LocalDiagnosis;
-use fairlead_proto::v1::{DataplaneAnswer, DataplaneQuery, HostReport, NodeProgress};
+use fairlead_proto::v1::{DataplaneAnswer, DataplaneQuery, HostReport, InactiveWorkloads, NodeProgress};
 use prost::Message;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -39,6 +39,7 @@ pub(crate) struct LocalDiagnostics {
     pub certificate: Arc<NodeCertificate>,
     pub host: watch::Receiver<HostReport>,
     pub workloads: Arc<WorkloadReporter>,
+    pub inactive_workloads: watch::Receiver<Option<InactiveWorkloads>>,
 }
 
 /// Sends a query to the agent that uses `state_dir`.
@@ -84,10 +85,11 @@ impl LocalDiagnostics {
             host_conditions: self.host.borrow().conditions.clone(),
             ..NodeProgress::default()
         };
+        let inactive_workloads = self.inactive_workloads.borrow().clone();
         let connection_error = connection.err().unwrap_or_default();
         send(
             &mut stream,
-            &LocalDiagnosis { node: Some(node), connection_error, answer: Some(answer), inactive_workloads: None },
+            &LocalDiagnosis { node: Some(node), connection_error, answer: Some(answer), inactive_workloads },
         )
         .await
     }

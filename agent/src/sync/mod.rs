@@ -40,7 +40,7 @@ use crate::sync::certificate::{CertificateError, NodeCertificate};
 use fairlead_proto::error_chain::root_cause;
 use fairlead_proto::mutant::{self, Mutant};
 use fairlead_proto::tls::is_certificate_rejection;
-use fairlead_proto::v1::{FailoverSupport, Hello, HostReport, Welcome};
+use fairlead_proto::v1::{FailoverSupport, Hello, HostReport, InactiveWorkloads, Welcome};
 use fairlead_proto::view::FoldError;
 use futures::future::BoxFuture;
 use rand::Rng as _;
@@ -161,6 +161,8 @@ pub struct SyncClient {
     cluster: Welcome,
     /// The report on this host's workloads.
     workload_report: Arc<WorkloadReporter>,
+    /// The workloads that do not run, which are a part of the host report.
+    inactive_workloads: watch::Receiver<Option<InactiveWorkloads>>,
     /// Shares the current connection with other tasks. `None` while disconnected.
     channel: watch::Sender<Option<Channel>>,
     status: Arc<AgentStatus>,
@@ -197,6 +199,7 @@ impl SyncClient {
             saver,
             cluster,
             workload_report: Arc::default(),
+            inactive_workloads: watch::channel(None).1,
             channel: watch::Sender::new(None),
             status: Arc::default(),
             // Placeholders until `with_host`. They have no sender, so they never change.
@@ -213,6 +216,12 @@ impl SyncClient {
     pub fn with_workloads(mut self, report: Arc<WorkloadReporter>, channel: watch::Sender<Option<Channel>>) -> Self {
         self.workload_report = report;
         self.channel = channel;
+        self
+    }
+
+    /// Adds the workloads that do not run to the host report.
+    pub(crate) fn with_inactive_workloads(mut self, report: watch::Receiver<Option<InactiveWorkloads>>) -> Self {
+        self.inactive_workloads = report;
         self
     }
 
@@ -248,6 +257,7 @@ impl SyncClient {
             certificate: self.certificate.clone(),
             host: self.host.clone(),
             workloads: self.workload_report.clone(),
+            inactive_workloads: self.inactive_workloads.clone(),
         }
     }
 

@@ -172,8 +172,10 @@ impl SyncClient {
                 }
                 // The host's conditions have changed.
                 Ok(()) = self.host.changed() => self.report_host(&mut stream.sender).await?,
-                // What the node can announce is a part of the host report, so this triggers the arm above.
+                // What the node can announce and its inactive workloads are parts of the host report, so these trigger
+                // the arm above.
                 _ = next_value(&mut self.failover.support) => self.host.mark_changed(),
+                Ok(()) = self.inactive_workloads.changed() => self.host.mark_changed(),
                 // A query from the server has finished in the background.
                 answer = stream.queries.next_answer() => stream.sender.send(Kind::Dataplane(answer)).await?,
                 // The reconcile loop has repaired drift.
@@ -263,12 +265,13 @@ impl SyncClient {
         stream.link = Some(self.failover.link.open_stream());
     }
 
-    /// Sends the host's conditions, together with what the node can do for failover.
+    /// Sends the host's conditions, together with what the node can do for failover and the workloads that do not run.
     async fn report_host(&mut self, sender: &mut StreamSender) -> Result<(), StreamEnd> {
         let host_checks = self.failover.silent_hosts.is_some();
         let failover = (self.failover.support.as_mut())
             .map(|support| FailoverSupport { host_checks, ..support.borrow_and_update().clone() });
-        let mut report = HostReport { failover, ..self.host.borrow_and_update().clone() };
+        let inactive_workloads = self.inactive_workloads.borrow_and_update().clone();
+        let mut report = HostReport { failover, inactive_workloads, ..self.host.borrow_and_update().clone() };
         if !is_examined(&report) {
             // Until the host has been examined, the servers keep the last run's report.
             return Ok(());

@@ -11,6 +11,7 @@ mod api_version;
 mod attachments;
 mod client;
 pub(super) mod departures;
+mod history;
 pub(crate) mod link;
 pub(crate) mod lookup;
 pub(crate) mod networks;
@@ -24,6 +25,7 @@ pub use crate::pods::workload::sockets::Sockets;
 use crate::pods::workload::ScanResult;
 use crate::pods::workload::bound::Coverage;
 use crate::pods::workload::desired::SourceSnapshot;
+use crate::pods::workload::outcome::wall_clock_ms;
 use crate::pods::workload::sockets::Socket;
 use crate::pods::workload::systemd::Bus;
 use activation::Activation;
@@ -141,9 +143,12 @@ impl Engine {
         for Inspection { summary, is_retry } in self.tracker.take_due(Instant::now()) {
             ids.extend((!is_retry).then(|| summary.id.clone()));
             let (client, permits) = (self.client.clone(), self.permits.clone());
+            let is_podman = self.tracker.info.is_podman;
             self.inspections.spawn(async move {
                 let id = summary.id.clone();
-                let mut response = pin!(client.inspect(&id));
+                let mut response = pin!(async {
+                    if is_podman { client.inspect_in_podman(&id).await } else { client.inspect(&id).await }
+                });
                 if !is_retry {
                     let _permit = permits.acquire().await;
                     if let Ok(result) = timeout(SLOW_INSPECTION, &mut response).await {
@@ -276,6 +281,7 @@ async fn run_session(engine: &mut Engine, scan_sender: &mpsc::Sender<ScanResult>
     let (event_sender, mut events) = mpsc::channel(1);
     let mut listener = JoinSet::new();
     listener.spawn(engine.client.clone().forward_events(event_sender));
+    engine.tracker.watched_since_ms = wall_clock_ms();
     let info = engine.client.optional_json("/info").await?;
     engine.tracker.info = EngineInfo::new(&info);
     engine.tracker.info.is_podman |= info.is_null() && engine.socket.source == Source::Podman;

@@ -16,7 +16,9 @@ pub(crate) mod discovered;
 pub mod exposure;
 mod files;
 pub mod hold;
+pub(crate) mod inactive;
 pub mod local;
+mod outcome;
 mod pod_tracker;
 pub(crate) mod probe_link;
 pub mod reconcile;
@@ -63,6 +65,7 @@ use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
 use unit_name::Aliases;
+use units::UnitOutcomes;
 use write::PodWriter;
 
 #[cfg(not(without_compat))]
@@ -138,6 +141,7 @@ pub struct WorkloadController {
     /// The systemd units that workload files refer to.
     referenced_units: watch::Sender<BTreeSet<String>>,
     aliases: watch::Sender<Aliases>,
+    unit_outcomes: watch::Sender<UnitOutcomes>,
     engine_link: EngineLink,
     /// `None` if the agent does not look at its host's network.
     container_host: Option<ContainerHost>,
@@ -186,6 +190,7 @@ impl WorkloadController {
             context,
             referenced_units: watch::Sender::new(BTreeSet::new()),
             aliases: watch::Sender::default(),
+            unit_outcomes: watch::Sender::default(),
             engine_link: EngineLink::default(),
             container_host: None,
             departures: Departures::default(),
@@ -208,6 +213,11 @@ impl WorkloadController {
     /// Returns a receiver of the aliases of the workloads' units.
     pub(crate) fn aliases(&self) -> watch::Receiver<Aliases> {
         self.aliases.subscribe()
+    }
+
+    /// Returns a receiver of the state of the workloads' units.
+    pub(crate) fn unit_outcomes(&self) -> watch::Receiver<UnitOutcomes> {
+        self.unit_outcomes.subscribe()
     }
 
     /// Sets the link through which other tasks reach those of the container engines, and the containers' host.
@@ -251,6 +261,7 @@ impl WorkloadController {
                 self.settings.systemd.clone(),
                 self.referenced_units.subscribe(),
                 self.aliases.clone(),
+                self.unit_outcomes.clone(),
                 scan_sender.clone(),
             ));
         }

@@ -11,7 +11,7 @@ use fairlead_proto::convert;
 use fairlead_proto::manifest;
 use fairlead_proto::model::workload::{self, Source};
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Invalid};
-use fairlead_proto::v1::{Object, Pod, PodIp, PodStatus, object};
+use fairlead_proto::v1::{Object, ObjectMeta, Pod, PodIp, PodStatus, object};
 use serde::de::{Deserialize, Deserializer};
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
@@ -139,6 +139,12 @@ impl ShortForm {
     #[must_use]
     pub fn with_name(name: String) -> Self {
         Self { name, ..Self::default() }
+    }
+
+    /// Returns the name, namespace and labels of the workload's pod. Unlike the whole pod, they need no published ports.
+    pub(super) fn identity(self) -> Option<ObjectMeta> {
+        let Self { name, namespace, labels, .. } = self;
+        Self { name, namespace, labels, ..Self::default() }.into_spec().ok()?.pod.metadata
     }
 
     /// Converts the short form to a [`WorkloadSpec`].

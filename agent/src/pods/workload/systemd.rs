@@ -1,5 +1,6 @@
 //! A minimal D-Bus client for systemd.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 use zbus::connection::Builder;
@@ -117,6 +118,15 @@ impl Systemd {
     /// Returns an error if the call fails or times out.
     pub async fn property(&self, path: &str, property: (&str, &str)) -> Result<Option<OwnedValue>, SystemdError> {
         optional(self.call(path, PROPERTIES_INTERFACE, "Get", &property).await)
+    }
+
+    /// Reads all properties of one interface of the unit at `path`. There are none if the unit no longer exists.
+    pub(super) async fn properties(
+        &self,
+        path: &str,
+        interface: &str,
+    ) -> Result<BTreeMap<String, OwnedValue>, SystemdError> {
+        Ok(optional(self.call(path, PROPERTIES_INTERFACE, "GetAll", &(interface,)).await)?.unwrap_or_default())
     }
 
     /// Lists the service units that systemd has in memory.

@@ -141,8 +141,25 @@ impl UnitFileWatch {
         if !self.is_stale {
             return &self.files;
         }
+        if let Some(files) = self.reader.run(self.read_operation()) {
+            (self.files, self.is_stale) = (files, false);
+        }
+        &self.files
+    }
+
+    /// Like [`Self::current`], but does not block.
+    pub async fn current_async(&mut self) -> &UnitFiles {
+        if self.is_stale
+            && let Some(files) = self.reader.run_async(self.read_operation()).await
+        {
+            (self.files, self.is_stale) = (files, false);
+        }
+        &self.files
+    }
+
+    fn read_operation(&self) -> impl FnOnce() -> UnitFiles + use<> {
         let (node, watch) = (self.node.clone(), self.watch.clone());
-        let read = move || {
+        move || {
             let events = AddWatchFlags::IN_CLOSE_WRITE
                 | AddWatchFlags::IN_MOVE
                 | AddWatchFlags::IN_CREATE
@@ -150,12 +167,7 @@ impl UnitFileWatch {
             // Most hosts lack some of the directories.
             let add_watch = |directory: &Path| drop(watch.as_ref().map(|watch| watch.add(directory, events)));
             UnitFiles::read(&DIRECTORIES.map(PathBuf::from), &node, add_watch)
-        };
-        if let Some(files) = self.reader.run(read) {
-            self.files = files;
-            self.is_stale = false;
         }
-        &self.files
     }
 }
 

@@ -3,10 +3,12 @@
 //!
 //! Invariant: signal streams are always drained, and only the latest state of each unit is kept, so memory is bounded.
 
+mod history;
 mod scanner;
 
 use crate::pods::workload::ScanResult;
 use crate::pods::workload::desired::SourceSnapshot;
+use crate::pods::workload::outcome::Outcome;
 use crate::pods::workload::systemd::{Bus, Systemd, SystemdError, UNIT_INTERFACE};
 use crate::pods::workload::unit_name::{self, Aliases};
 use data_encoding::HEXLOWER;
@@ -14,6 +16,7 @@ use fairlead_proto::hangs;
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::model::workload::Source;
 use fairlead_proto::tasks::output_or_log;
+use history::UnitHistory;
 use scanner::UnitScanner;
 pub(super) use scanner::read_unit_file;
 use std::collections::{BTreeMap, BTreeSet};
@@ -42,6 +45,9 @@ const BACKOFF: (Duration, Duration) = (Duration::from_secs(1), Duration::from_se
 /// Maximum number of units with buffered changes. Any more trigger a full scan.
 const MAX_BUFFERED_CHANGES: usize = 1_024;
 
+/// The outcome of each unit that is, or is bound to, a workload, by its name and by each alias.
+pub(crate) type UnitOutcomes = BTreeMap<String, Outcome>;
+
 /// Buffers the changes from signals until the scanner takes them.
 #[derive(Default)]
 struct ChangeBuffer {
@@ -61,6 +67,8 @@ struct UnitChange {
 struct PendingChanges {
     /// The latest change of each unit, by object path.
     changes: BTreeMap<String, UnitChange>,
+    /// The properties that tell how each unit's last run ended, by object path.
+    histories: BTreeMap<String, UnitHistory>,
     /// The types of the units that were added or removed.
     changed_types: BTreeSet<&'static str>,
     /// Whether a full scan is needed in any case, as after an overflow of the buffer.
@@ -77,6 +85,17 @@ impl ChangeBuffer {
     fn update(&self, change: impl FnOnce(&mut PendingChanges)) {
         change(&mut self.inner.locked());
         self.changed.notify_one();
+    }
+
+    /// Records a `PropertiesChanged` signal of any interface. The scanner is woken by that of the unit, which is last.
+    fn record_history(&self, path: &str, changed: &BTreeMap<String, OwnedValue>) {
+        if path.contains(PROBE_PATH_PREFIX) {
+            return;
+        }
+        let mut pending = self.inner.locked();
+        if pending.histories.len() < MAX_BUFFERED_CHANGES || pending.histories.contains_key(path) {
+            pending.histories.entry(path.to_owned()).or_default().merge(UnitHistory::from_properties(changed));
+        }
     }
 
     /// Records a `PropertiesChanged` signal of the unit at `path`.
@@ -112,9 +131,9 @@ async fn buffer_signals(mut stream: MessageStream, buffer: Arc<ChangeBuffer>) {
         match member.as_str() {
             "PropertiesChanged" => {
                 let signal = body.deserialize::<(String, BTreeMap<String, OwnedValue>, Vec<String>)>();
-                if let Ok((interface, changed, _)) = signal
-                    && interface == UNIT_INTERFACE
-                {
+                let Ok((interface, changed, _)) = signal else { continue };
+                buffer.record_history(path.as_str(), &changed);
+                if interface == UNIT_INTERFACE {
                     buffer.record_properties(path.as_str(), &changed);
                 }
             }
@@ -138,14 +157,15 @@ async fn buffer_signals(mut stream: MessageStream, buffer: Arc<ChangeBuffer>) {
 /// Scans units and sends the results until the receiver is dropped. Reconnects after errors. `referenced` has the units
 /// that workload files refer to.
 pub async fn run(bus: Bus, referenced: watch::Receiver<BTreeSet<String>>, scan_sender: mpsc::Sender<ScanResult>) {
-    run_with_aliases(bus, referenced, watch::Sender::default(), scan_sender).await;
+    run_with_aliases(bus, referenced, watch::Sender::default(), watch::Sender::default(), scan_sender).await;
 }
 
-/// Like [`run`], and publishes the units' `aliases` before each result.
+/// Like [`run`], and publishes the units' `aliases` and `outcomes` before each result.
 pub(super) async fn run_with_aliases(
     bus: Bus,
     referenced: watch::Receiver<BTreeSet<String>>,
     aliases: watch::Sender<Aliases>,
+    outcomes: watch::Sender<UnitOutcomes>,
     scan_sender: mpsc::Sender<ScanResult>,
 ) {
     let (mut backoff, mut last_logged) = (BACKOFF.0, String::new());
@@ -157,6 +177,7 @@ pub(super) async fn run_with_aliases(
         let on_scan = |scanner: &UnitScanner, snapshot: &SourceSnapshot| {
             (has_scanned, hang, last_scan) = (true, None, Some(snapshot.clone()));
             aliases.send_replace(scanner.aliases());
+            outcomes.send_if_modified(|old| std::mem::replace(old, scanner.outcomes()) != *old);
         };
         let result = tokio::select! {
             () = scan_sender.closed() => return,

@@ -202,6 +202,16 @@ impl EngineClient {
         self.json(&format!("/containers/{}/json", percent_encode(id)), INSPECT_TIMEOUT).await
     }
 
+    /// Like [`Self::inspect`]. For a container that has exited, it adds `State.StoppedByUser` from Podman's own API.
+    pub async fn inspect_in_podman(&self, id: &str) -> Result<Value, EngineError> {
+        let mut inspected = self.inspect(id).await?;
+        if inspected["State"]["Status"] == "exited" {
+            let native = self.optional_podman_json(&format!("/containers/{}/json", percent_encode(id))).await;
+            inspected["State"]["StoppedByUser"] = native.unwrap_or_default()["State"]["StoppedByUser"].clone();
+        }
+        Ok(inspected)
+    }
+
     /// Forwards events, one per line, until the stream ends. Ignores `exec_*` events, such as those of health checks.
     ///
     /// # Errors
@@ -242,6 +252,9 @@ impl EngineClient {
 pub(super) struct Event {
     pub action: String,
     pub actor: Actor,
+    /// When it happened, in nanoseconds since the epoch.
+    #[serde(rename = "timeNano")]
+    pub time_nanos: u64,
 }
 
 #[derive(Debug, Default, Deserialize)]

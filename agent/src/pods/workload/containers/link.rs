@@ -6,7 +6,9 @@ use super::networks::{EngineNetworks, NameSettings};
 use crate::pods::workload::bound::BoundWorkloads;
 use crate::pods::workload::container::PortBinding;
 use crate::pods::workload::desired::Workload;
+use crate::pods::workload::outcome::Outcome;
 use fairlead_proto::model::workload::Source;
+use fairlead_proto::v1::ObjectMeta;
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -73,6 +75,23 @@ pub(crate) struct Inventory {
     pub unconfirmed: BTreeSet<String>,
     /// How the containers in user-defined networks resolve names.
     pub names: Vec<NameSettings>,
+    pub outcomes: Vec<ContainerOutcome>,
+}
+
+/// The state of a workload's container, whether it runs or not.
+#[derive(Clone, Debug, PartialEq)]
+pub(crate) struct ContainerOutcome {
+    pub source: Source,
+    pub origin: String,
+    pub name: String,
+    /// The workloads that its labels and the files declare.
+    pub workloads: Vec<ObjectMeta>,
+    /// In milliseconds since the epoch.
+    pub created_ms: u64,
+    /// `None` until the container has been inspected, and if it was removed without having failed.
+    pub outcome: Option<Outcome>,
+    /// Whether the engine has removed the container when it ended.
+    pub is_removed: bool,
 }
 
 /// How a container with a process, labelled or not, is connected.

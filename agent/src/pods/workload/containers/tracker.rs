@@ -3,7 +3,8 @@
 //! Invariant: only the list removes a container. One that cannot be inspected keeps what was last known about it.
 
 use super::client::{EngineError, Event};
-use super::link::{Claim, Inventory, ListedContainer, Requests, RunningContainer};
+use super::history::ContainerHistory;
+use super::link::{Claim, ContainerOutcome, Inventory, ListedContainer, Requests, RunningContainer};
 use super::networks::NameSettings;
 use super::responses::{ContainerSummary, EngineInfo, parse_signal};
 use crate::plan::published::PublishedPort;
@@ -14,7 +15,7 @@ use crate::pods::workload::desired::{SourceSnapshot, Workload, WorkloadState};
 use crate::pods::workload::sockets::Socket;
 use crate::pods::workload::spec::ShortForm;
 use serde_json::Value;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -32,6 +33,8 @@ const SERVICE_LABEL: &str = "com.docker.compose.service";
 const STOP_MARGIN: Duration = Duration::from_secs(10);
 /// Delay before a failed inspection is repeated.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+/// Maximum number of temporary containers that are remembered after their removal.
+const MAX_REMOVED: usize = 32;
 
 /// The containers behind one socket.
 #[derive(Default)]
@@ -45,6 +48,10 @@ pub(super) struct Tracker {
     bound: Arc<BoundWorkloads>,
     /// The [`bound::id_origin`] of every container with a process, tracked or not.
     running_ids: BTreeSet<String>,
+    /// The temporary containers that the engine has removed, oldest first. Their last events can arrive after that.
+    removed: VecDeque<Entry>,
+    /// When the current event stream was opened, in milliseconds since the epoch.
+    pub watched_since_ms: u64,
 }
 
 #[derive(Default)]
@@ -53,6 +60,7 @@ struct Entry {
     container: Container,
     bound: Vec<BoundWorkload>,
     names: NameSettings,
+    history: ContainerHistory,
     /// `Config.User`, such as `1000:1000`.
     user: String,
     /// Whether `container` comes from an inspection, and not only from `summary`.
@@ -125,9 +133,12 @@ impl Tracker {
                 known.status.clone_from(&summary.state);
             }
             entry.bound = self.bound.of(summary.name()).to_vec();
+            entry.history.record_status(&summary.state);
             entry.summary = summary;
             self.entries.insert(entry.summary.id.clone(), entry);
         }
+        self.removed.extend(previous.into_values().filter(|entry| entry.is_replica() && entry.history.is_temporary()));
+        self.removed.drain(..self.removed.len().saturating_sub(MAX_REMOVED));
     }
 
     /// Returns the inspections to start. A container has at most one in flight.
@@ -153,6 +164,7 @@ impl Tracker {
             Ok(inspected) => {
                 entry.container = summary.to_container(&inspected, &self.info);
                 entry.names = NameSettings::new(&inspected);
+                entry.history.record_inspection(&inspected);
                 inspected["Config"]["User"].as_str().unwrap_or_default().clone_into(&mut entry.user);
                 (entry.failure, entry.is_inspected) = (None, true);
             }
@@ -165,8 +177,12 @@ impl Tracker {
         }
     }
 
-    /// Records a stop signal. Docker sends a `kill` event for it, but lists the container as running until it exits.
+    /// Records an event. Docker sends `kill` for a stop signal, but lists the container as running until it exits.
     pub fn record_event(&mut self, event: &Event, now: Instant) {
+        let mut removed = self.removed.iter_mut().filter(|entry| entry.summary.id == event.actor.id);
+        if let Some(entry) = self.entries.get_mut(&event.actor.id).or_else(|| removed.next()) {
+            entry.history.record_event(event, entry.container.stop_signal);
+        }
         let Some(entry) = self.entries.get_mut(&event.actor.id).filter(|_| event.action == "kill") else { return };
         let sent_signal = event.actor.attributes.get("signal").map(|text| Value::from(text.as_str()));
         let Container { stop_signal, stop_seconds, started, .. } = &entry.container;
@@ -186,8 +202,30 @@ impl Tracker {
             running: entries().filter_map(|entry| entry.running(socket, &self.info)).collect(),
             unconfirmed: pending.map(|entry| container::run_id(&entry.container)).collect(),
             names: entries().filter_map(|entry| entry.name_settings(&self.info)).collect(),
+            outcomes: self.outcomes(socket),
             ..Inventory::default()
         }
+    }
+
+    fn outcomes(&self, socket: &Socket) -> Vec<ContainerOutcome> {
+        let describe = |entry: &Entry, outcome, is_removed| ContainerOutcome {
+            source: socket.source,
+            origin: socket.origin(&entry.container.name),
+            name: entry.container.name.clone(),
+            workloads: entry.forms().filter_map(|form| form.ok()?.identity()).collect(),
+            created_ms: entry.history.created_ms(),
+            outcome,
+            is_removed,
+        };
+        // One that has not failed is listed too, because it has replaced those before it.
+        let removed = self
+            .removed
+            .iter()
+            .map(|entry| describe(entry, entry.history.failure_before_removal(self.info.is_podman), true));
+        let existing = self.entries.values().filter(|entry| entry.is_replica());
+        removed
+            .chain(existing.map(|entry| describe(entry, entry.history.outcome(self.watched_since_ms), false)))
+            .collect()
     }
 
     /// Returns the workloads for hold requests to select from.

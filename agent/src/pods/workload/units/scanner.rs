@@ -2,7 +2,8 @@
 //!
 //! A name that has not been looked up yet counts as unknown, so a restarted agent keeps the pod of an alias.
 
-use super::{PROBE_UNIT_PREFIX, PendingChanges};
+use super::history::UnitHistory;
+use super::{PROBE_UNIT_PREFIX, PendingChanges, UnitOutcomes};
 use crate::pods::workload::desired::{SourceSnapshot, UnitDetails, UnitStatus, WorkloadState};
 use crate::pods::workload::systemd::{SERVICE_INTERFACE, Systemd, SystemdError, UNIT_INTERFACE};
 use crate::pods::workload::unit_name::{self, Aliases};
@@ -28,6 +29,8 @@ const MAX_LOGGED_FILES: usize = 32;
 const READ_WAIT: Duration = Duration::from_secs(2);
 /// Maximum number of units whose files a scan waits for at the same time.
 const MAX_CONCURRENT_READS: usize = 32;
+/// Maximum number of histories, beyond which those of unloaded units are forgotten.
+const MAX_HISTORIES: usize = 1_000;
 
 /// The cached state of one unit.
 #[derive(Default)]
@@ -44,12 +47,32 @@ struct CachedUnit {
     aliases: Vec<String>,
 }
 
+/// The history of a workload's unit. Unlike a [`CachedUnit`], it is kept after systemd has unloaded the unit.
+#[derive(Default)]
+struct NamedHistory {
+    names: Vec<String>,
+    history: UnitHistory,
+}
+
+impl NamedHistory {
+    fn update(&mut self, changes: UnitHistory) {
+        let mut updated = self.history.clone();
+        updated.merge(changes);
+        // A unit that was unloaded and is loaded again, if only by `systemctl status`, has lost its past.
+        if updated.has_started() || !self.history.has_started() {
+            self.history = updated;
+        }
+    }
+}
+
 /// Scans and caches the host's units.
 pub(super) struct UnitScanner {
     systemd: Systemd,
     units: BTreeMap<String, CachedUnit>,
     /// The names in workload files for which systemd has no unit in memory, and whether they have a unit file.
     unloaded: BTreeMap<String, Result<bool, String>>,
+    /// By object path.
+    histories: BTreeMap<String, NamedHistory>,
     /// The types of units that a scan can find.
     types: BTreeSet<String>,
     /// Whether systemd has reloaded since the last full scan, so that the cached sections are stale.
@@ -58,7 +81,14 @@ pub(super) struct UnitScanner {
 
 impl UnitScanner {
     pub fn new(systemd: Systemd) -> Self {
-        Self { systemd, units: BTreeMap::new(), unloaded: BTreeMap::new(), types: BTreeSet::new(), reloaded: false }
+        Self {
+            systemd,
+            units: BTreeMap::new(),
+            unloaded: BTreeMap::new(),
+            histories: BTreeMap::new(),
+            types: BTreeSet::new(),
+            reloaded: false,
+        }
     }
 
     /// Runs a full scan. `referenced` has the names in workload files.
@@ -92,8 +122,29 @@ impl UnitScanner {
         for unit in self.units.values_mut().filter(|unit| unit.has_details || unit.pairs.is_some()) {
             fetch_details(&self.systemd, unit).await?;
         }
+        self.fetch_histories().await?;
         let types = referenced.iter().filter_map(|name| unit_name::unit_type(name));
         (self.types, self.reloaded) = (types.chain(["service"]).map(str::to_owned).collect(), false);
+        Ok(())
+    }
+
+    /// Reads the histories of the workloads' units. Signals keep that of an active unit current.
+    async fn fetch_histories(&mut self) -> Result<(), SystemdError> {
+        if self.histories.len() > MAX_HISTORIES {
+            self.histories.retain(|_, known| known.names.iter().any(|name| self.units.contains_key(name)));
+        }
+        for (name, unit) in self.units.iter().filter(|(_, unit)| unit.has_details) {
+            let known = self.histories.entry(unit.path.clone()).or_default();
+            known.names = unit.aliases.iter().chain([name]).cloned().collect();
+            if known.history.is_active() && unit.properties.active == "active" {
+                continue;
+            }
+            let mut properties = self.systemd.properties(&unit.path, UNIT_INTERFACE).await?;
+            if unit_name::unit_type(name) == Some("service") {
+                properties.extend(self.systemd.properties(&unit.path, SERVICE_INTERFACE).await?);
+            }
+            known.update(UnitHistory::from_properties(&properties));
+        }
         Ok(())
     }
 
@@ -142,6 +193,11 @@ impl UnitScanner {
         self.reloaded |= pending.reloaded;
         let mut full_scan =
             pending.needs_full_scan || pending.changed_types.iter().any(|kind| self.types.contains(*kind));
+        for (path, changes) in pending.histories {
+            if let Some(known) = self.histories.get_mut(&path) {
+                known.update(changes);
+            }
+        }
         for (path, change) in pending.changes {
             let Some(unit) = self.units.values_mut().find(|unit| unit.path == path) else {
                 // Most unknown units are slices, scopes and the like. In a path, the dot before the type is escaped.
@@ -161,6 +217,15 @@ impl UnitScanner {
     pub fn aliases(&self) -> Aliases {
         let pairs = self.units.iter().flat_map(|(name, unit)| unit.aliases.iter().map(move |alias| (alias, name)));
         pairs.map(|(alias, name)| (alias.clone(), name.clone())).collect()
+    }
+
+    pub fn outcomes(&self) -> UnitOutcomes {
+        let mut outcomes = UnitOutcomes::new();
+        for known in self.histories.values() {
+            let outcome = known.history.outcome();
+            outcomes.extend(known.names.iter().map(|name| (name.clone(), outcome.clone())));
+        }
+        outcomes
     }
 
     pub fn snapshot(&self) -> SourceSnapshot {
