@@ -16,12 +16,13 @@ use fairlead_proto::v1::cluster_client::ClusterClient;
 use fairlead_proto::v1::maintenance_client::MaintenanceClient;
 use fairlead_proto::v1::objects_client::ObjectsClient;
 use fairlead_proto::v1::traffic_client::TrafficClient;
+use fairlead_proto::v1::workload_states_client::WorkloadStatesClient;
 use fairlead_proto::v1::{
     ApplyRequest, CanIRequest, CanIResponse, Consistency, CreateRequest, DataplaneRequest, DataplaneResponse,
     DeleteRequest, DiagnoseRequest, DiagnoseResponse, GetRequest, GetTrafficRequest, HistoryRequest, HistoryResponse,
-    ListRequest, ListResponse, ObjectResponse, RequestId, RevisionsRequest, RevisionsResponse, StatusRequest,
-    StatusResponse, TrafficReport, UpdateRequest, WaitProgrammedRequest, WaitProgrammedResponse, WatchRequest,
-    WatchResponse, WriteOptions,
+    InactiveWorkloads, ListInactiveWorkloadsRequest, ListRequest, ListResponse, ObjectResponse, RequestId,
+    RevisionsRequest, RevisionsResponse, StatusRequest, StatusResponse, TrafficReport, UpdateRequest,
+    WaitProgrammedRequest, WaitProgrammedResponse, WatchRequest, WatchResponse, WriteOptions,
 };
 use jiff::Timestamp;
 use std::ops::Range;
@@ -284,6 +285,24 @@ impl ServerPool {
     pub async fn traffic(&self, request: GetTrafficRequest) -> Result<TrafficReport, Failure> {
         let call = async |channel, request| TrafficClient::new(channel).get_traffic(request).await;
         self.send(request, RequestKind::Sequential, call).await
+    }
+
+    /// Returns the units and containers that do not run, in `namespace` or, if that is empty, in all that the caller may
+    /// read. Older servers know of none.
+    ///
+    /// # Errors
+    /// Fails if the request is rejected or no server responds in time.
+    pub async fn inactive_workloads(&self, namespace: &str) -> Result<InactiveWorkloads, Failure> {
+        let request =
+            ListInactiveWorkloadsRequest { namespace: namespace.to_owned(), consistency: self.consistency.into() };
+        let call = async |channel, request| {
+            let mut client = WorkloadStatesClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES);
+            client.list_inactive_workloads(request).await
+        };
+        match self.send(request, RequestKind::Read, call).await {
+            Err(failure) if failure.is_unknown_rpc() => Ok(InactiveWorkloads::default()),
+            result => result,
+        }
     }
 
     /// Returns the past revisions of an object.

@@ -8,6 +8,7 @@ use crate::console::escape_line;
 use fairlead_proto::error_chain::root_cause;
 use fairlead_proto::tls;
 use fairlead_proto::v1::Problem;
+use fairlead_server::api::authz::UNKNOWN_RPC_CAUSE;
 use prost::Message as _;
 use std::collections::{BTreeMap, BTreeSet};
 use tonic::{Code, Status};
@@ -121,6 +122,14 @@ impl Failure {
     /// Returns true if the object does not exist.
     pub fn is_not_found(&self) -> bool {
         matches!(self, Self::Server(problem) if problem.reason == "NotFound")
+    }
+
+    /// Returns true if the server is too old to have the RPC.
+    pub fn is_unknown_rpc(&self) -> bool {
+        let Self::Server(problem) = self else { return false };
+        // A server that checks permissions denies what it does not know.
+        let is_denied = problem.causes.iter().any(|cause| cause.reason == UNKNOWN_RPC_CAUSE);
+        is_denied || problem.reason == "MethodNotAllowed"
     }
 
     /// Returns true if the caller lacks a role.

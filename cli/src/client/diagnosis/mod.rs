@@ -9,3 +9,4 @@ pub mod health;
 pub mod paths;
 pub mod policy;
 pub mod why;
+pub mod workloads;

@@ -13,12 +13,14 @@ mod dns;
 pub mod ejections;
 mod facts;
 mod hosts;
+mod inactive;
 mod missing;
 pub mod nodes;
 pub mod pods;
 mod replicas;
 mod scheduler;
 mod source_ports;
+mod traffic_policies;
 pub mod waiting;
 
 pub use facts::ServiceFacts;
@@ -28,7 +30,6 @@ use crate::client::diagnosis::check::topic;
 use crate::client::diagnosis::findings::{Finding, Level};
 use crate::client::plural::counted;
 use fairlead_agent::plan::internal::EndpointState;
-use fairlead_proto::convert::needs::needs_node_ports;
 use fairlead_proto::v1::{Endpoint, Pod, Service, ServicePort, int_or_string};
 use fairlead_server::machine::expansion::{is_oversized, port_weight};
 use missing::diagnose_missing_service;
@@ -93,8 +94,13 @@ pub fn check_backends(facts: &ServiceFacts) -> Vec<Finding> {
         let text = format!("the Service is a DNS alias for {target} and has no ClusterIP, endpoints or rules");
         return vec![Finding::note(text)];
     }
-    let mut findings = Vec::new();
-    checks.check_pods(&mut findings);
+    let has_pods = !checks.selected_pods.is_empty();
+    let mut findings = Vec::from_iter(inactive::explain_outage(facts, service, has_pods));
+    // With that explanation, the selector is not to blame for the lack of pods.
+    if has_pods || findings.is_empty() {
+        checks.check_pods(&mut findings);
+    }
+    findings.extend(inactive::check_copies(facts, service));
     let left_out = facts.pods.iter().filter_map(|pod| app_label::describe_left_out(service, pod));
     findings.extend(app_label::evaluate(left_out.collect()));
     findings.extend(checks.check_manual_endpoint_readiness());
@@ -427,36 +433,6 @@ impl<'a> ServiceChecks<'a> {
                     format!("fairlead get endpoints {} -n {} -o yaml", self.facts.name, self.facts.namespace),
                 ));
             }
-        }
-    }
-
-    /// Notes the nodes on which a `Local` traffic policy leaves the Service without an endpoint.
-    fn check_traffic_policies(&self, findings: &mut Vec<Finding>) {
-        let with_endpoints: BTreeSet<&str> =
-            self.ready_endpoints().map(|endpoint| endpoint.node_name.as_str()).collect();
-        let without_endpoints: Vec<&str> = self
-            .facts
-            .nodes
-            .iter()
-            .map(|node| node.name.as_str())
-            .filter(|node| !with_endpoints.contains(node))
-            .collect();
-        if without_endpoints.is_empty() || with_endpoints.is_empty() || self.facts.hidden_nodes.is_some() {
-            return;
-        }
-        let nodes = without_endpoints.join(", ");
-        if self.spec.is_internal_traffic_local() {
-            findings.push(Finding::note(format!(
-                "internalTrafficPolicy is Local: ClusterIP traffic is dropped on nodes without a ready \
-                     endpoint ({nodes})"
-            )));
-        }
-        let external = self.spec.is_external_traffic_local();
-        if external && needs_node_ports(&self.spec) {
-            findings.push(Finding::note(format!(
-                "externalTrafficPolicy is Local: external traffic is dropped on nodes without a ready \
-                     endpoint ({nodes})"
-            )));
         }
     }
 

@@ -5,6 +5,7 @@ use crate::client::diagnosis::check::resolution::{self, Expected};
 use crate::client::diagnosis::check::{Section, nodes, outside_dns, topic};
 use crate::client::diagnosis::findings::Finding;
 use crate::client::diagnosis::paths::{self, PathTests};
+use crate::client::diagnosis::workloads;
 use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::internal::v1::LocalDiagnosis;
 use fairlead_proto::v1::{
@@ -41,6 +42,8 @@ pub async fn sections(local: &LocalNode) -> Vec<Section> {
             let services: Vec<Service> = items.iter().map(objects::cluster_ip_service).collect();
             let traffic = tests.evaluate_cluster(&services.iter().collect::<Vec<_>>(), &[node]);
             sections.push(Section::new(heading, findings));
+            // A node does not know the Services' selectors, so it blames no Service's outage on a workload.
+            sections.extend(workloads::section(&local.inactive_workloads().await, std::iter::empty()));
             sections.extend((!traffic.is_empty()).then(|| Section::new("traffic", traffic)));
         }
     }

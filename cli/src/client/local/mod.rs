@@ -18,7 +18,8 @@ use fairlead_agent::sync::local_diagnosis;
 use fairlead_agent::view::store::{self, SavedState};
 use fairlead_proto::internal::v1::LocalDiagnosis;
 use fairlead_proto::model::DEFAULT_NAMESPACE;
-use fairlead_proto::v1::DataplaneQuery;
+use fairlead_proto::model::workload::internal::for_response;
+use fairlead_proto::v1::{DataplaneQuery, InactiveWorkloads};
 use std::io::ErrorKind;
 use std::path::PathBuf;
 
@@ -54,6 +55,15 @@ impl LocalNode {
             saved,
             state_dir,
         })
+    }
+
+    /// Returns this node's units and containers that do not run. The error says why the agent does not respond.
+    pub async fn inactive_workloads(&self) -> Result<InactiveWorkloads, String> {
+        let response = self.ask(DataplaneQuery { only_ejections: true, ..DataplaneQuery::default() }).await?;
+        let InactiveWorkloads { workloads, omitted } = response.inactive_workloads.unwrap_or_default();
+        let now_ms = jiff::Timestamp::now().as_millisecond().unsigned_abs();
+        let workloads = workloads.into_iter().map(|workload| for_response(workload, &self.name, false, now_ms));
+        Ok(InactiveWorkloads { workloads: workloads.collect(), omitted })
     }
 
     /// Asks the agent. The error says why it does not respond.

@@ -5,6 +5,7 @@ use super::endpoints::check_endpoints;
 use super::{LocalNode, objects};
 use crate::client::diagnosis::findings::{Finding, Level};
 use crate::client::diagnosis::why::{Diagnosis, ServiceFacts};
+use crate::client::diagnosis::workloads::evaluate_with_details;
 use fairlead_proto::view::NamespacedName;
 use std::sync::Arc;
 
@@ -29,6 +30,10 @@ pub async fn diagnose(local: &LocalNode, facts: &mut ServiceFacts) -> Diagnosis 
             match examine(local, Some(&item), Some(facts.path())).await {
                 Err(finding) => findings.push(*finding),
                 Ok(Examination { node, findings: of_node, tests }) => {
+                    // A node does not know the selector, so any workload of the namespace may be one of the Service's.
+                    let inactive = local.inactive_workloads().await.unwrap_or_default().workloads;
+                    findings
+                        .extend(evaluate_with_details(inactive.iter().filter(|it| it.namespace == facts.namespace)));
                     findings.extend(of_node);
                     findings.extend(tests.evaluate_service(&objects::cluster_ip_service(&item), &[node]));
                     facts.paths = Some(Arc::new(tests));

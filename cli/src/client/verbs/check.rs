@@ -1,6 +1,7 @@
 //! The `check` command: checks the cluster, or this host with `--pre`, and reports each problem with a suggested fix.
 
 use crate::client::connect::ServerPool;
+use crate::client::diagnosis::check::endpoints::BackendsByService;
 use crate::client::diagnosis::check::host::Roles;
 use crate::client::diagnosis::check::node_facts::{self, PROGRAMMED_TIMEOUT};
 use crate::client::diagnosis::check::{
@@ -8,7 +9,7 @@ use crate::client::diagnosis::check::{
     render_sections, service_facts, tolerate_service_faults, topic,
 };
 use crate::client::diagnosis::findings::{Finding, Level, TextOrJson};
-use crate::client::diagnosis::{app_label, policy};
+use crate::client::diagnosis::{app_label, policy, workloads};
 use crate::client::failure::Failure;
 use crate::client::installation::preflight::{self, Preview};
 use crate::client::local::{self, LocalNode};
@@ -17,7 +18,8 @@ use crate::options::GlobalOptions;
 use crate::options::service_cidr::{configured_service_cidr, service_cidr};
 use clap::builder::FalseyValueParser;
 use clap::{Args, ValueEnum};
-use fairlead_proto::v1::StatusResponse;
+use fairlead_proto::model::workload::internal::is_failure;
+use fairlead_proto::v1::{Service, StatusResponse};
 use fairlead_server::machine::ranges::Cidrs;
 use fairlead_server::machine::version::POLICY_VERSION;
 use serde_json::{Value, json};
@@ -93,6 +95,23 @@ async fn check_policies(servers: &ServerPool) -> Option<Section> {
         }
     };
     (!findings.is_empty()).then(|| Section::new("network policies", findings))
+}
+
+/// Returns the sections on workloads and on endpoints. A Service whose copies have failed is only in the first.
+async fn check_backends(
+    servers: &ServerPool,
+    services: &[Service],
+    backends: &Result<BackendsByService, String>,
+) -> Vec<Section> {
+    let inactive = servers.inactive_workloads("").await.map_err(|failure| failure.text());
+    let is_unserved = |service: &Service| backends.as_ref().is_ok_and(|all| !endpoints::is_served(service, all));
+    let has_failed_copy = |service: &Service| {
+        let all = inactive.iter().flat_map(|inactive| &inactive.workloads);
+        workloads::selected_by(service, all).into_iter().any(is_failure)
+    };
+    let (failed, others): (Vec<Service>, Vec<Service>) =
+        services.iter().cloned().partition(|service| is_unserved(service) && has_failed_copy(service));
+    workloads::section(&inactive, failed.iter()).into_iter().chain(endpoints::evaluate(&others, backends)).collect()
 }
 
 fn to_json(sections: &[Section], nodes: Vec<Value>) -> Value {
@@ -189,7 +208,7 @@ async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Valu
     let (inspection, tests, backends) =
         tokio::join!(node_facts::inspect(&servers, true), node_facts::test_paths(&servers, None), backends);
     let ((dataplanes, expected), status) = (inspection?, servers.status().await?);
-    sections.extend(endpoints::evaluate(services, &backends));
+    sections.extend(check_backends(&servers, services, &backends).await);
     sections.extend(app_label::section(service_facts::find_left_out(&servers, services).await));
     sections.extend(addresses::evaluate(services.iter()));
     let traffic = tests.evaluate_cluster(&services.iter().collect::<Vec<_>>(), &status.nodes);

@@ -1,5 +1,7 @@
 //! The `get` command: prints objects as tables or in the format chosen with `-o`, once or as they change.
 
+mod workloads;
+
 use super::{sort, watch};
 use crate::client::Session;
 use crate::client::failure::Failure;
@@ -82,6 +84,9 @@ pub struct GetArgs {
 /// the others.
 pub async fn run(global: &GlobalOptions, args: &GetArgs) -> Result<(), Failure> {
     let format = Format::parse(args.output.as_deref())?;
+    if let Some(names) = workloads::requested_names(&args.targets) {
+        return workloads::run(global, args, &format, &names).await;
+    }
     let targets = Targets::parse(&args.targets)?;
     if targets.is_empty() && args.files.filename.is_empty() {
         return Err(Failure::local(

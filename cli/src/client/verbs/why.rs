@@ -178,6 +178,7 @@ async fn collect_facts(session: &Session, mut facts: ServiceFacts) -> Result<Ser
     }
     let pods = session.list_stored(Resource::from_kind(Kind::Pod), &unfiltered(namespace)).await?;
     facts.pods = pods.iter().filter_map(Object::as_pod).cloned().map(Arc::new).collect();
+    facts.inactive = session.servers.inactive_workloads(namespace).await?.workloads.into_iter().map(Arc::new).collect();
     for kind in [Kind::Deployment, Kind::StatefulSet, Kind::DaemonSet] {
         // Older servers do not know these kinds.
         let objects = session.list_stored(Resource::from_kind(kind), &unfiltered(namespace)).await.unwrap_or_default();

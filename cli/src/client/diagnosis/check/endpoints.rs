@@ -40,6 +40,11 @@ impl Backends {
 /// The [`Backends`] by `namespace/name`. A Service that has none may be left out.
 pub type BackendsByService = BTreeMap<String, Backends>;
 
+/// Returns whether an endpoint of a Service takes new connections.
+pub fn is_served(service: &Service, backends: &BackendsByService) -> bool {
+    backends.get(&service_path(service)) == Some(&Backends::Ready)
+}
+
 /// Returns the Services whose backends are in `state`, without ExternalNames.
 pub fn services_with<'a>(
     state: Backends,

@@ -2,7 +2,7 @@
 
 use crate::client::diagnosis::paths::PathTests;
 use fairlead_proto::v1::{
-    DataplaneAnswer, Endpoints, NodeProgress, Pod, Service, TrafficReport, WaitProgrammedResponse,
+    DataplaneAnswer, Endpoints, InactiveWorkload, NodeProgress, Pod, Service, TrafficReport, WaitProgrammedResponse,
 };
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -22,6 +22,8 @@ pub struct ServiceFacts {
     pub pods: Vec<Arc<Pod>>,
     /// The number of pods that `pods` leaves out.
     pub omitted_pods: usize,
+    /// The workloads in the namespace that do not run. Those that the Service does not select may be left out.
+    pub inactive: Vec<Arc<InactiveWorkload>>,
     /// The manifests of the Deployments, StatefulSets and DaemonSets in the namespace.
     pub apps: Vec<Arc<serde_json::Value>>,
     /// The Service's endpoints.

@@ -9,10 +9,10 @@ use crate::client::output::sorted_pairs;
 use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
-use fairlead_proto::v1::{Endpoints, Kind, Node, Object, Pod, Service, ServiceSpec, object};
+use fairlead_proto::v1::{Endpoints, InactiveWorkload, Kind, Node, Object, Pod, Service, ServiceSpec, object};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::LazyLock;
+use std::sync::{Arc, LazyLock};
 
 /// The watched objects of the cluster.
 #[derive(Default)]
@@ -21,6 +21,8 @@ pub struct Objects {
     pub namespaces: BTreeMap<String, Namespace>,
     /// The Nodes by name.
     pub nodes: BTreeMap<String, Node>,
+    /// The units and containers that do not run. They are polled, because they are no objects.
+    pub inactive: Vec<Arc<InactiveWorkload>>,
 }
 
 /// The watched objects of one namespace.
@@ -105,6 +107,21 @@ impl Objects {
         objects.into_iter().for_each(|object| self.set(&object.key(), Some(object)));
     }
 
+    /// Replaces the workloads that do not run.
+    pub fn set_inactive(&mut self, workloads: Vec<InactiveWorkload>) {
+        let old = std::mem::replace(&mut self.inactive, workloads.into_iter().map(Arc::new).collect());
+        let without_age =
+            |workload: &Arc<InactiveWorkload>| InactiveWorkload { age_seconds: 0, ..InactiveWorkload::clone(workload) };
+        if old.iter().map(without_age).eq(self.inactive.iter().map(without_age)) {
+            return;
+        }
+        for workload in old.iter().chain(&self.inactive) {
+            if let Some(contents) = self.namespaces.get_mut(&workload.namespace) {
+                contents.mark_selecting(Some(&workload.labels));
+            }
+        }
+    }
+
     /// Returns a Service.
     pub fn service(&self, namespace: &str, name: &str) -> Option<&ServiceEntry> {
         self.namespaces.get(namespace)?.services.get(name)
@@ -114,7 +131,7 @@ impl Objects {
     pub fn refresh_summaries(&mut self) {
         for (namespace, contents) in &mut self.namespaces {
             for name in std::mem::take(&mut contents.outdated) {
-                let facts = contents.backend_facts(namespace, &name, ServiceFacts::default());
+                let facts = contents.backend_facts(namespace, &name, &self.inactive, ServiceFacts::default());
                 if let Some(entry) = contents.services.get_mut(&name) {
                     entry.summary = summarize(entry, &facts);
                 }
@@ -125,7 +142,13 @@ impl Objects {
 
 impl Namespace {
     /// Adds a Service of this namespace and the objects that it selects to `facts`.
-    pub fn backend_facts(&self, namespace: &str, name: &str, facts: ServiceFacts) -> ServiceFacts {
+    pub fn backend_facts(
+        &self,
+        namespace: &str,
+        name: &str,
+        inactive: &[Arc<InactiveWorkload>],
+        facts: ServiceFacts,
+    ) -> ServiceFacts {
         let entry = self.services.get(name);
         let selector = entry.map(|entry| &entry.spec().selector);
         let pods = selector.map(|selector| self.pods.select(selector)).unwrap_or_default();
@@ -135,6 +158,7 @@ impl Namespace {
             service: entry.map(|entry| entry.service.clone()),
             endpoints: self.endpoints.get(name).cloned(),
             apps: selector.map(|selector| self.apps.select(selector)).unwrap_or_default(),
+            inactive: inactive.iter().filter(|workload| workload.namespace == namespace).cloned().collect(),
             omitted_pods: self.pods.iter().len() - pods.len(),
             pods,
             ..facts

@@ -9,6 +9,7 @@ use crate::client::diagnosis::paths::{is_testable, service_path};
 use crate::client::diagnosis::why::clients::{check_clients, check_lockout};
 use crate::client::diagnosis::why::nodes::outage;
 use crate::client::diagnosis::why::{ServiceFacts, check_backends, check_dataplanes, check_traffic, diagnose_service};
+use crate::client::diagnosis::workloads;
 use crate::client::traffic::total;
 use crate::client::ui::route::Page;
 use fairlead_proto::v1::{Service, TrafficFigures};
@@ -66,7 +67,7 @@ impl Model {
     /// Returns all facts about a Service, or `None` if it does not exist.
     pub fn service_facts(&self, namespace: &str, name: &str) -> Option<ServiceFacts> {
         let contents = self.objects.namespaces.get(namespace).filter(|it| it.services.contains_key(name))?;
-        let mut facts = contents.backend_facts(namespace, name, self.node_facts());
+        let mut facts = contents.backend_facts(namespace, name, &self.objects.inactive, self.node_facts());
         facts.paths = self.details.service_tests.get(&Page::service(namespace, name)).cloned();
         if facts.pods.is_empty() {
             // The diagnosis then names the pods that almost match.
@@ -134,6 +135,12 @@ impl Model {
     /// Returns the findings of `check` on the addresses of LoadBalancer Services, if there are any.
     pub fn load_balancer_section(&self) -> Option<Section> {
         addresses::evaluate(self.services())
+    }
+
+    /// Returns the findings of `check` on the units and containers that do not run, including their log commands.
+    pub fn workload_section(&self) -> Option<Section> {
+        let findings = workloads::evaluate(self.objects.inactive.iter().map(AsRef::as_ref));
+        (!findings.is_empty()).then(|| Section::new("workloads", findings))
     }
 
     /// Returns all Services: the worst first, and among equals those with a problem of their own.
@@ -209,7 +216,7 @@ impl Model {
             return first_problem(&row.node_findings).cloned();
         }
         let contents = self.objects.namespaces.get(row.namespace)?;
-        let facts = contents.backend_facts(row.namespace, row.name, ServiceFacts::default());
+        let facts = contents.backend_facts(row.namespace, row.name, &self.objects.inactive, ServiceFacts::default());
         first_problem(&check_backends(&facts)).cloned()
     }
 }

@@ -284,3 +284,19 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn failed_copy_degrades_its_service_until_it_runs_again() {
+    use fairlead_proto::v1::{InactiveState, InactiveWorkload};
+    let unit = crate::client::diagnosis::workloads::tests::unit(InactiveState::Failed);
+    let mut model = cluster();
+    for (inactive, expected) in
+        [(vec![InactiveWorkload { namespace: "shop".into(), ..unit }], Health::Degraded), (vec![], Health::Healthy)]
+    {
+        model.objects.set_inactive(inactive);
+        model.objects.refresh_summaries();
+        let health = |name| model.objects.service("shop", name).unwrap().summary.health;
+        assert_eq!((health("web"), health("api")), (expected, Health::Healthy));
+        assert_eq!(model.workload_section().is_some(), expected == Health::Degraded);
+    }
+}

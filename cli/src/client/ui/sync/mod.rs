@@ -161,6 +161,7 @@ impl Link<'_> {
             tokio::select! {
                 result = watching => result,
                 result = self.poll_status(), if permissions.cluster => result.map(|never| match never {}),
+                never = self.poll_inactive_workloads(), if !permissions.watched().is_empty() => match never {},
                 never = self.poll_traffic() => match never {},
                 never = self.poll_details(permissions.cluster) => match never {},
                 result = self.wait_for_other_permissions(permissions.clone()) => result,
@@ -182,6 +183,9 @@ impl Link<'_> {
         for (watch, list) in lists.into_iter().flatten() {
             list.into_iter().for_each(|object| objects.set(&object.key(), Some(object)));
             watches.push(watch);
+        }
+        if !permissions.watched().is_empty() {
+            objects.set_inactive(self.server.inactive_workloads("").await.unwrap_or_default().workloads);
         }
         self.shared.update(|model| {
             (model.objects, model.details) = (objects, Details::default());

@@ -60,6 +60,16 @@ impl Link<'_> {
         }
     }
 
+    /// Fetches the workloads that do not run repeatedly. Other tasks notice a server that fails.
+    pub(super) async fn poll_inactive_workloads(&self) -> Infallible {
+        loop {
+            sleep(STATUS_INTERVAL).await;
+            if let Ok(inactive) = self.server.inactive_workloads("").await {
+                self.shared.update(|model| model.objects.set_inactive(inactive.workloads));
+            }
+        }
+    }
+
     /// Waits for `interval`, or less if a page is open and objects change.
     async fn pause(&self, interval: Duration) {
         if self.shared.open_pages().is_empty() {

@@ -16,7 +16,8 @@ use maud::{Markup, html};
 /// Renders the page.
 pub fn render(context: &Context<'_>) -> Markup {
     let model = context.model;
-    let (sections, nodes, services) = (model.server_sections(), model.node_reports(), model.service_rows());
+    let (mut sections, nodes, services) = (model.server_sections(), model.node_reports(), model.service_rows());
+    sections.extend(model.workload_section());
     html! {
         h1 { "Overview" }
         (card("problems", "Problems", &problems::render(context, &sections, &nodes, &services)))

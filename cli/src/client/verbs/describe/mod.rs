@@ -6,6 +6,7 @@ mod ejections;
 mod endpoints;
 mod hosts;
 mod records;
+mod workloads;
 
 use super::events;
 use crate::client::Session;
@@ -188,6 +189,7 @@ async fn describe_service(
     let slices: Vec<Value> = session.list(&SLICES, &filter).await?.into_iter().map(|slice| slice.value).collect();
     add_service_fields(value, &slices, description);
     addresses::add_successors(session, value, description).await;
+    workloads::describe_inactive(session, value, description).await;
     // A derived EndpointSlice has the revision of the Endpoints that it is rendered from.
     let revision = |value: &Value| str_at(value, "/metadata/resourceVersion").parse::<u64>().unwrap_or(0);
     let revision = slices.iter().map(revision).max().unwrap_or(0).max(revision(value));
