@@ -6,6 +6,7 @@ from deploy.test.hosts.profiles import (  # noqa: F401
     conntrack_table,
     containers,
     counters,
+    crashes,
     distributions,
     firewalls,
     links,
