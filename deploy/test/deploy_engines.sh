@@ -56,15 +56,21 @@ engine_docker() {
 
 engine_podman() {
   local remedy="systemctl enable --now fairlead-podman.socket"
+  local expose="fairlead expose container plain --port 80 --target-port 8095 --probe http:/"
   step "rootful podman"
   succeeds flh2 "podman $(web_container in-podman 8092)"
   within 30 "check does not name the command" names_remedy flh2 "$remedy"
+  succeeds flh2 "podman run --detach --name plain --network host --stop-signal KILL $image /bin/busybox httpd -f -p 8095 -h /www"
+  ! on flh2 "$expose" > "$run/section.log" 2>&1 || fail "expose succeeds without access to the engine"
+  said "$remedy"
   succeeds flh2 "$remedy"
+  succeeds flh2 "$expose"
+  serves flh1 http://plain/ container || fail "the exposed container gets no traffic"
   expect_served in-podman 8092
   succeeds flh2 'systemctl restart fairlead-agent'
   succeeds flh2 "podman $(web_container after-restart 8093)"
   expect_served after-restart 8093
-  held "the one command that check names makes containers endpoints"
+  held "the one command that check and expose name makes containers endpoints"
 }
 
 # Follows the section "Rootless Podman" of docs/workloads.md.
@@ -95,4 +101,7 @@ phase_engines() {
   engine_docker
   engine_podman
   engine_rootless
+  step "leave with an exposed container"
+  succeeds flh2 'fairlead leave --force && ! ls /etc/fairlead/workloads.d/*.exposed.yaml && curl -sf http://127.0.0.1:8095/'
+  held "the exposure is gone, and the container still runs"
 }
