@@ -40,6 +40,9 @@ help_expose() {
   example 'sudo fairlead expose unit nginx --port 443' flh2 'curl -sf -m 1 http://nginx:443/' flh3
   example 'sudo fairlead expose unit nginx --port 443 --remove' flh2 \
     'curl -sf -m 1 http://nginx/; ! curl -sf -m 1 http://nginx:443/' flh3
+  succeeds flh2 'fairlead expose unit nginx --port 81 --target-port 443'
+  succeeds flh2 'fairlead expose unit nginx.service --port 81 --probe http:/index.html'
+  has_effect flh3 'curl -sf -m 1 http://nginx:81/' || fail "a new probe has changed the target port"
   held "each has its effect, and the probe decides"
 }
 

@@ -146,8 +146,10 @@ impl Exposure {
         let named = ports.filter(|known| port.is_none_or(|port| known.port == i32::from(port)));
         let paths = named.map(|known| self.path(directory, exposed::pod_port_name(known)));
         let is_same_program = |path: &PathBuf| {
-            let unit = read_workload(path).map(|workload| workload["systemd"].clone());
-            unit == Some(json!(self.unit)) && read_container(path) == self.container
+            let workload = read_workload(path).unwrap_or_default();
+            let units = [workload["systemd"].as_str(), self.unit.as_deref()];
+            let [earlier, wanted] = units.map(|unit| unit.map(|name| name.trim_end_matches(".service")));
+            earlier == wanted && read_container(path) == self.container
         };
         let earlier: Vec<u16> = paths.filter(is_same_program).filter_map(|path| read_local_port(&path)).collect();
         if let [only] = earlier[..] {
@@ -262,6 +264,10 @@ pub async fn run(global: &GlobalOptions, args: &ExposeArgs, source: &Source<'_>)
     if is_file_changed {
         let written = files::replace_keeping_access(&path, text.as_bytes());
         written.with_context(|| format!("failed to write {}", path.display()))?;
+    }
+    if is_file_changed && old_text.is_some() {
+        // The file may have named another unit.
+        drain::remove_unused(&directory)?;
     }
     let drain_notice = set_up_drain();
     let is_probe_changed = is_file_changed && old_text.is_some() && exposure.probe.is_some();
