@@ -161,6 +161,9 @@ class Connection:
             self._socket.close()
         raise Failure(f"no connection from {host.name} to {address} reached {backend}")
 
+    def close(self) -> None:
+        self._socket.close()
+
     def has_ended(self) -> bool:
         """Returns whether a client that only reads would know that the connection is over. Sends nothing."""
         readable, _, _ = select.select([self._socket], [], [], 0)

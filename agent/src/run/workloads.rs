@@ -38,6 +38,13 @@ pub(super) fn start(
     tasks: &mut Tasks,
 ) -> Result<(SyncClient, Discovery), AgentError> {
     let Context { config, shared, host, cancel, .. } = context;
+    let open_connections = OpenConnections {
+        node: config.node_name.clone(),
+        shared: shared.clone(),
+        published: host.published.subscribe(),
+        namespace: config.netns.clone(),
+    };
+    let sync = sync.with_open_connections(open_connections.clone());
     let Some(settings) = config.workloads.clone() else {
         // Without discovery, the workloads are known from the start: there are none.
         let (_, no_workloads) = watch::channel(Some(Arc::default()));
@@ -95,12 +102,7 @@ pub(super) fn start(
         aliases: workloads.aliases(),
         engines: engines.clone(),
         holds: workloads.restart_holds(),
-        connections: OpenConnections {
-            node: config.node_name.clone(),
-            shared: shared.clone(),
-            published: host.published.subscribe(),
-            namespace: config.netns.clone(),
-        },
+        connections: open_connections,
     };
     let socket = config.state_dir.join(restart::protocol::SOCKET);
     tasks.spawn_infallible("restart", restart::serve(socket, restart_context, cancel.clone()));

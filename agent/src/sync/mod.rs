@@ -29,6 +29,7 @@ use crate::cluster::view::store::ViewStore;
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::failover::host_monitor::SilentHosts;
 use crate::failover::path_probe::Paths;
+use crate::pods::open_connections::OpenConnections;
 use crate::pods::policy::PolicyHandle;
 use crate::pods::readiness::pending_reports::PendingReports;
 use crate::pods::workload::report::WorkloadReporter;
@@ -175,6 +176,7 @@ pub struct SyncClient {
     failover: Failover,
     /// `None` in dry-run mode.
     policy: Option<PolicyHandle>,
+    open_connections: Option<OpenConnections>,
 }
 
 impl SyncClient {
@@ -208,6 +210,7 @@ impl SyncClient {
             host: watch::channel(HostReport::default()).1,
             failover: Failover::default(),
             policy: None,
+            open_connections: None,
         }
     }
 
@@ -264,6 +267,13 @@ impl SyncClient {
     /// Makes acknowledgements wait for the rules of NetworkPolicies.
     pub(crate) fn with_policy(mut self, policy: Option<PolicyHandle>) -> Self {
         self.policy = policy;
+        self
+    }
+
+    /// Answers the queries for the connections that are open to pods.
+    #[must_use]
+    pub(crate) fn with_open_connections(mut self, open_connections: OpenConnections) -> Self {
+        self.open_connections = Some(open_connections);
         self
     }
 

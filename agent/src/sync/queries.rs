@@ -3,21 +3,24 @@
 //!
 //! A server uses one message type for all of these, and the field that it sets selects the kind: a host check (does
 //! another host respond?), a path query (do packets reach other nodes?), a report on the paths to this node, the list
-//! of ejected endpoints, the traffic of Services, the denials of policies, or else diagnostics, which inspect the data
-//! plane.
+//! of ejected endpoints, the traffic of Services, the denials of policies, the open connections of pods, or else
+//! diagnostics, which inspect the data plane.
 
 use super::Failover;
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::failover::host_monitor::check_host;
 use crate::failover::path_probe::Paths;
+use crate::pods::open_connections::OpenConnections;
 use crate::pods::policy::PolicyHandle;
 use crate::services::outlier::Ejections;
 use crate::services::traffic::TrafficHandle;
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::tasks::output_or_log;
 use fairlead_proto::v1::{
-    DataplaneAnswer, DataplaneQuery, DenialQuery, HostCheckAnswer, HostCheckQuery, PathQuery, TrafficQuery,
+    DataplaneAnswer, DataplaneQuery, DenialQuery, HostCheckAnswer, HostCheckQuery, OpenConnectionsAnswer,
+    OpenConnectionsQuery, PathQuery, TrafficQuery,
 };
+use fairlead_proto::view::NamespacedName;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -32,6 +35,8 @@ const MAX_HOST_CHECKS: usize = 8;
 const MAX_PATH_QUERIES: usize = 16;
 /// Maximum number of traffic queries in flight.
 const MAX_TRAFFIC_QUERIES: usize = 32;
+/// Maximum number of counts of open connections in flight. Each reads the whole conntrack table.
+const MAX_CONNECTION_COUNTS: usize = 4;
 /// Reports about this node are ignored for this long on a new stream. They may describe the time when it was away.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 
@@ -53,6 +58,8 @@ pub(super) struct Queries {
     policy: Option<PolicyHandle>,
     /// Also has the queries for denials.
     traffic_queries: JoinSet<DataplaneAnswer>,
+    open_connections: Option<OpenConnections>,
+    connection_counts: JoinSet<DataplaneAnswer>,
     /// When the stream was opened.
     opened_at: Instant,
 }
@@ -72,12 +79,18 @@ impl Queries {
             traffic: failover.traffic.clone(),
             policy: None,
             traffic_queries: JoinSet::new(),
+            open_connections: None,
+            connection_counts: JoinSet::new(),
             opened_at: Instant::now(),
         }
     }
 
     pub(super) fn with_policy(self, policy: Option<PolicyHandle>) -> Self {
         Self { policy, ..self }
+    }
+
+    pub(super) fn with_open_connections(self, open_connections: Option<OpenConnections>) -> Self {
+        Self { open_connections, ..self }
     }
 
     /// Starts a query. Returns its answer if that is known at once. Otherwise it comes from [`Self::next_answer`].
@@ -104,6 +117,9 @@ impl Queries {
             self.start_denial_query(query.query_id, denials.clone(), policy);
             return None;
         }
+        if let (Some(pods), Some(connections)) = (&query.open_connections, self.open_connections.clone()) {
+            return self.start_connection_count(query.query_id, pods, connections);
+        }
         if query.only_ejections {
             return Some(DataplaneAnswer { ejections: self.ejections.list(), ..self.empty_answer(query.query_id) });
         }
@@ -123,6 +139,7 @@ impl Queries {
                 Some(joined) = self.host_checks.join_next() => output_or_log("host check", joined),
                 Some(joined) = self.path_queries.join_next() => output_or_log("path query", joined),
                 Some(joined) = self.traffic_queries.join_next() => output_or_log("traffic query", joined),
+                Some(joined) = self.connection_counts.join_next() => output_or_log("connection count", joined),
                 Some(answer) = self.diagnostics_rx.recv() => Some(answer),
                 else => std::future::pending().await,
             };
@@ -173,6 +190,31 @@ impl Queries {
             self.traffic_queries
                 .spawn(async move { DataplaneAnswer { denials: policy.denials(query).await, ..empty } });
         }
+    }
+
+    /// Starts to count the connections that are open to pods. Returns the answer at once if too many counts are in flight.
+    fn start_connection_count(
+        &mut self,
+        query_id: u64,
+        query: &OpenConnectionsQuery,
+        connections: OpenConnections,
+    ) -> Option<DataplaneAnswer> {
+        let empty = self.empty_answer(query_id);
+        if self.connection_counts.len() >= MAX_CONNECTION_COUNTS {
+            return Some(DataplaneAnswer { error: "too many counts of connections are in flight".to_owned(), ..empty });
+        }
+        let names = query.pods.iter().filter_map(|pod| pod.split_once('/'));
+        let pods = names.map(|(namespace, name)| NamespacedName::new(namespace, name)).collect();
+        self.connection_counts.spawn(async move {
+            match connections.list(&connections.addresses_of(&pods)).await {
+                Ok(open) => {
+                    let connections = u32::try_from(open.len()).unwrap_or(u32::MAX);
+                    DataplaneAnswer { open_connections: Some(OpenConnectionsAnswer { connections }), ..empty }
+                }
+                Err(error) => DataplaneAnswer { error: format!("cannot read the conntrack table: {error}"), ..empty },
+            }
+        });
+        None
     }
 
     /// Starts checking whether another host responds. Returns the answer at once if the check cannot run.

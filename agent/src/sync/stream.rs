@@ -110,7 +110,9 @@ impl SyncClient {
         self.progress.mark_changed();
         self.host.mark_changed();
 
-        let queries = Queries::new(self.dataplane.clone(), &self.failover).with_policy(self.policy.clone());
+        let queries = Queries::new(self.dataplane.clone(), &self.failover)
+            .with_policy(self.policy.clone())
+            .with_open_connections(self.open_connections.clone());
         let stream = Stream { server, watch, inbound, sender, queries, parts: Vec::new(), confirmed: None, link: None };
         self.serve(stream, next_server).await
     }

@@ -7,6 +7,7 @@
 //! bypass a LoadBalancer get only a warning. A drain that would leave a Service's clients without any endpoint is
 //! refused before anything is changed.
 
+mod connections;
 mod traffic;
 mod undo;
 
@@ -22,6 +23,7 @@ use fairlead_proto::model::{Key, annotations};
 use fairlead_proto::v1::{DeleteRequest, Input, Kind, Object, UpdateRequest, WriteEffect, WriteOptions, input, object};
 use std::collections::BTreeSet;
 use std::time::Duration;
+use tokio::time::Instant;
 use traffic::{
     ON_SAME_NODE, PodName, RemainingTraffic, describe_pods_in_use, loses_last_endpoint, moved_addresses,
     ties_clients_to_a_node,
@@ -49,6 +51,9 @@ pub struct DrainArgs {
     /// With --undo, do not wait for the pods, as when a workload was removed during the drain
     #[arg(long, requires = "undo")]
     no_wait: bool,
+    /// Return only when the pods have no open TCP connection, or the grace period has ended
+    #[arg(long, conflicts_with = "undo")]
+    wait_for_connections: bool,
     /// Drain even the last endpoints of a Service
     #[arg(long, conflicts_with = "undo")]
     force: bool,
@@ -89,7 +94,12 @@ pub async fn run(global: &GlobalOptions, args: &DrainArgs) -> Result<(), Failure
     if !args.force {
         drain.require_other_endpoints(&leaving).await?;
     }
-    drain.run(&pods, &nodes, args.timeout).await
+    let grace_end = Instant::now() + Duration::from_secs(drain.grace_seconds().into());
+    let drained = drain.run(&pods, &nodes, args.timeout).await?;
+    if args.wait_for_connections {
+        connections::wait(drain.session, &drained, grace_end).await?;
+    }
+    Ok(())
 }
 
 struct Drain<'a> {
@@ -137,7 +147,8 @@ impl Drain<'_> {
         Failure::combine(failures)
     }
 
-    async fn run(&self, pods: &[&str], nodes: &[&str], timeout: Duration) -> Result<(), Failure> {
+    /// Drains the pods and the nodes, and returns all pods that this has marked.
+    async fn run(&self, pods: &[&str], nodes: &[&str], timeout: Duration) -> Result<BTreeSet<PodName>, Failure> {
         let mut revision = 0;
         let mut failures = Vec::new();
         // Mark the nodes first: the mark changes all of a node's endpoints at once, and also covers pods created later.
@@ -193,7 +204,15 @@ impl Drain<'_> {
             }
         }
         Failure::combine(failures)?;
-        print(&format!("drained: no node sends new connections to the drained pods{exception} (revision {revision})\n"))
+        print(&format!(
+            "drained: no node sends new connections to the drained pods{exception} (revision {revision})\n"
+        ))?;
+        Ok(drained)
+    }
+
+    /// A grace period of 0 would delete a pod immediately and cut its connections.
+    fn grace_seconds(&self) -> u32 {
+        u32::try_from(self.grace.as_secs_f64().ceil() as u64).unwrap_or(u32::MAX).max(1)
     }
 
     /// Marks a node as drained, and records the pods that have to return. Returns the revision of the change.
@@ -244,8 +263,7 @@ impl Drain<'_> {
 
     /// Marks a pod for deletion. Returns the revision at which the change is in effect.
     async fn terminate_pod(&self, (namespace, name): &PodName) -> Result<u64, Failure> {
-        // A grace period of 0 would delete the pod immediately and cut its connections.
-        let seconds = i64::try_from(self.grace.as_secs_f64().ceil() as u64).unwrap_or(i64::MAX).max(1);
+        let seconds = i64::from(self.grace_seconds());
         let request = DeleteRequest {
             key: Some(Key::new(Kind::Pod, namespace.as_str(), name.as_str()).to_wire()),
             grace_period_seconds: Some(seconds),

@@ -183,3 +183,33 @@ def drain_undo(lab):
     expect_result("--no-wait gives it up", undo("--no-wait"), 0, "back in service")
     expect_result("it stays given up", undo("--timeout=0"), 0, "back in service")
     lab.expect_no_failures("no connection fails", load)
+
+
+@scenario("drain-wait", "`drain --wait-for-connections` returns when they have ended", excluded=NOT_IN_IPVS)
+def drain_wait(lab):
+    node, other = lab.nodes[:2]
+    lab.start()
+    addresses = lab.get("web")["spec"]["clusterIPs"]
+
+    def drain(grace):
+        return lab.cluster.cli("drain", "node", node.name, "--wait-for-connections", f"--grace={grace}").output
+
+    def expect_text(name, output, text):
+        lab.expect(name, [] if text in output else output.splitlines())
+
+    elsewhere = Connection(node.host, addresses[0], SERVICE_PORT, other.name)
+    paths = [(other.host, addresses[0]), (other.host, addresses[1]), (node.host, addresses[0])]
+    for host, address in paths:
+        connection = Connection(host, address, SERVICE_PORT, node.name)
+        with ThreadPoolExecutor(1) as pool:
+            draining = pool.submit(drain, "10m")
+            time.sleep(WARM_UP_SECONDS)
+            lab.expect(f"it waits for {host.name} to {address}", ["it has ended"] * draining.done())
+            connection.close()
+            expect_text("it returns when that is closed", draining.result(), "no connection")
+        lab.cluster.cli("drain", "node", node.name, "--undo")
+    lab.expect("a connection to another pod does not count", elsewhere.problems())
+
+    idle = Connection(other.host, addresses[0], SERVICE_PORT, node.name)
+    expect_text("it gives up with the grace period", drain("4s"), f"still open (1 on node {node.name})")
+    lab.eventually("the connection is reset then", lambda: [] if idle.has_ended() else ["it is open"])
