@@ -93,9 +93,19 @@ impl ReleasedEndpoints {
     }
 
     /// Records the current endpoints of a Service, so that [`Self::add_to_service`] costs only O(log n) per endpoint
-    /// that has changed since.
+    /// that has changed since. Forgets the released endpoints that have rejoined it.
     pub fn observe(&mut self, name: &NamespacedName, service: &ServiceView) {
         if let Some(released) = self.services.get_mut(name) {
+            for id in released.rejoined(&service.endpoints) {
+                released.endpoints.remove(&id);
+                if let Some(expires_at_ms) = released.expiries_ms.remove(&id) {
+                    self.expiries.remove(&(expires_at_ms, name.clone(), id));
+                }
+            }
+            if released.endpoints.is_empty() {
+                self.services.remove(name);
+                return;
+            }
             let combined = released.merge(&service.endpoints);
             released.last =
                 Some(Merged { current: service.endpoints.clone(), released: released.endpoints.clone(), combined });
@@ -121,6 +131,16 @@ impl ReleasedEndpoints {
 }
 
 impl Released {
+    /// Returns the released endpoints that `current` has. Only one that has changed in either list can be among them.
+    fn rejoined(&self, current: &EndpointList) -> BTreeSet<EndpointId> {
+        let empty = EndpointList::default();
+        let old_current = self.last.as_ref().map_or(current, |last| &last.current);
+        let old_released = self.last.as_ref().map_or(&empty, |last| &last.released);
+        let changes = current.changes_since(old_current).chain(self.endpoints.changes_since(old_released));
+        let ids = changes.filter_map(|change| change.new).map(|endpoint| endpoint_id(&endpoint));
+        ids.filter(|id| self.expiries_ms.contains_key(id) && current.get(id).is_some()).collect()
+    }
+
     /// Returns `current`, and the released endpoints whose address and ports it does not have.
     fn merge(&self, current: &EndpointList) -> EndpointList {
         let first =
@@ -210,6 +230,22 @@ mod tests {
         assert_eq!(releases.expire(1_000 + LINGER_MS), [name()].into());
         assert_eq!(plan(&releases, &tcp), (vec![green.to_owned()], Vec::new()));
         assert_eq!(releases.next_expiry(), None);
+    }
+
+    #[test]
+    fn endpoint_that_has_rejoined_loses_its_connections_when_it_is_deleted() {
+        let (blue, green) = ("10.244.0.1", "10.244.0.2");
+        for is_seen_absent in [false, true] {
+            let mut releases = ReleasedEndpoints::default();
+            releases.record(&[(name(), endpoint("TCP", blue)), (name(), endpoint("TCP", green))], 0);
+            if is_seen_absent {
+                releases.observe(&name(), &service("TCP", &[]));
+            }
+            releases.observe(&name(), &service("TCP", &[blue]));
+            assert_eq!(plan(&releases, &service("TCP", &[])), (Vec::new(), vec![green.to_owned()]));
+            releases.observe(&name(), &service("TCP", &[green]));
+            assert_eq!(releases.next_expiry(), None);
+        }
     }
 
     #[test]
