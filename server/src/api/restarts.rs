@@ -267,8 +267,8 @@ impl WorkloadsService {
         let audited_as = (request.update() != TurnUpdate::Renew).then_some("UpdateTurn");
         for _ in 0..WRITE_ATTEMPTS {
             let mut stored = StoredRecord::read(&self.latest_state().await?, service)?;
-            let is_holder = stored.record.update(&request.node, &request.workload, request.update(), reason);
-            if !is_holder || self.store(&request.node, &stored, audited_as).await? {
+            let is_changed = stored.record.update(&request.node, &request.workload, request.update(), reason);
+            if !is_changed || self.store(&request.node, &stored, audited_as).await? {
                 return Ok(());
             }
         }

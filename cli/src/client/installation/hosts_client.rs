@@ -11,7 +11,9 @@ use crate::options::read_small_file;
 use anyhow::Context as _;
 use fairlead_proto::tls::{self, Credentials, Transport};
 use fairlead_proto::v1::hosts_client::HostsClient;
+use fairlead_proto::v1::restarts_client::RestartsClient;
 use fairlead_proto::v1::{ClusterDescription, ExposeRequest, ExposeResponse, HostChanged, HostRequest, Problem};
+use fairlead_proto::v1::{TurnUpdate, UpdateTurnRequest};
 use fairlead_server::api::authz::UNKNOWN_RPC_CAUSE;
 use std::time::Duration;
 use tonic::{Response, Status};
@@ -80,6 +82,23 @@ impl OwnIdentity {
         let call = async |channel, request| Client::new(channel).expose(request).await;
         let request = ExposeRequest { node: self.name.clone(), ..request };
         self.servers.send(request, RequestKind::Sequential, call).await
+    }
+
+    /// Keeps a failed restart on this node from blocking the other copies of a Service.
+    pub async fn withdraw_failed_restarts(&self, namespace: &str, service: &str) -> Result<(), Failure> {
+        let request = UpdateTurnRequest {
+            node: self.name.clone(),
+            workload: service.to_owned(),
+            services: vec![format!("{namespace}/{service}")],
+            update: TurnUpdate::Withdrawn.into(),
+            ..UpdateTurnRequest::default()
+        };
+        let call = async |channel, request| RestartsClient::new(channel).update_turn(request).await;
+        match self.servers.send(request, RequestKind::Sequential, call).await {
+            // Older servers record no failures.
+            Err(Failure::Server(problem)) if is_unknown_rpc(&problem) => Ok(()),
+            result => result.map(drop),
+        }
     }
 
     async fn call<A>(

@@ -126,8 +126,13 @@ impl Record {
         None
     }
 
-    /// Renews or ends the turn. Returns `false`, and changes nothing, if that workload does not have it.
+    /// Renews or ends the turn, or forgets a node's failures. Returns `false` if that workload has nothing to update.
     pub fn update(&mut self, node: &str, name: &str, update: TurnUpdate, reason: &str) -> bool {
+        if update == TurnUpdate::Withdrawn {
+            let count = self.failures.len();
+            self.failures.retain(|failure| failure.workload.node != node);
+            return self.failures.len() < count;
+        }
         let Some(holder) = self.holder.clone().filter(|holder| holder.is(node, name)) else { return false };
         if update != TurnUpdate::Renew {
             self.holder = None;
@@ -220,6 +225,13 @@ mod tests {
             record.update("a", &project.name, update, "");
             assert_eq!(record.is_empty(), is_cleared);
         }
+    }
+
+    #[test]
+    fn node_withdraws_only_its_own_failures() {
+        let mut record = failed_on("a");
+        assert!(!record.update("b", "any", TurnUpdate::Withdrawn, ""));
+        assert!(record.update("a", "any", TurnUpdate::Withdrawn, "") && record.is_empty());
     }
 
     #[test]

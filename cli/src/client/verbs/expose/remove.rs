@@ -2,7 +2,7 @@
 
 use super::local::{POLL_INTERVAL, READY_TIMEOUT, read_container, read_local_port, spec_of};
 use super::local_service::ServiceWriter;
-use crate::client::installation::Steps;
+use crate::client::installation::{Steps, request_error};
 use crate::client::verbs::DryRun;
 use crate::system::files;
 use anyhow::Context as _;
@@ -46,6 +46,11 @@ pub(super) async fn run(writer: &ServiceWriter<'_>, directory: &Path) -> anyhow:
     }
     super::drain::remove_unused(directory)?;
     let after = wait_until_gone(writer, &ports).await?;
+    let is_still_exposed =
+        spec_of(&after).iter().flat_map(|spec| &spec.ports).any(|port| files::is_present(path_of(port)));
+    if !is_still_exposed {
+        writer.node.withdraw_failed_restarts(&exposure.namespace, name).await.map_err(request_error)?;
+    }
     for port in &ports {
         if after.unused_ports.contains(port) {
             writer.remove_port(port.port, &port.protocol).await?;
