@@ -3,7 +3,7 @@
 use super::RestartContext;
 use super::holds::HoldGuard;
 use super::protocol::{DeployOptions, Event, Program, Purpose};
-use super::subject::{Part, Progress, Subject, is_only_copy, pods_of, programs_of, progress};
+use super::subject::{Part, Progress, Subject, has_terminating_endpoint, is_only_copy, pods_of, programs_of, progress};
 use super::turn::{Sightings, Turn, TurnError};
 use crate::pods::workload::desired::WorkloadState;
 use crate::pods::workload::hold::{self, Transition};
@@ -213,6 +213,10 @@ impl Session<'_> {
     async fn let_unit_stop(&self, parts: &[Part]) {
         let grace = self.grace_period(parts).min(Limits::UNIT_CONNECTIONS);
         let _hold = self.drain(parts, grace, Limits::UNIT).await;
+        // The stop was cancelled, or systemd has not waited for the drain.
+        if *self.client.state.borrow() == ClientState::Gone {
+            return self.wait_until_ended(parts, DISCOVERY_DELAY).await;
+        }
         self.client.send(Event::Drained(Vec::new()));
         self.wait_until_ended(parts, UNIT_STOP_LIMIT).await;
     }
@@ -345,6 +349,10 @@ impl Session<'_> {
         let programmed = self.context.cluster.within(limits.nodes, self.wait_for_nodes(limits)).await;
         self.turn.end(TurnUpdate::Ready, "").await;
         match programmed {
+            Ok(()) if self.is_node_drained() => {
+                self.client
+                    .send(Event::Ready(format!("{subject} is ready, but gets no traffic while this node is drained")));
+            }
             Ok(()) => self.client.send(Event::Ready(format!("{subject} is ready, and all nodes use it"))),
             Err(error) => {
                 self.warn(format!("some nodes may not use {subject} yet: {error}"));
@@ -406,6 +414,12 @@ impl Session<'_> {
 
     fn parts(&self) -> Vec<Part> {
         self.context.with_host(|host| host.parts(&self.subject))
+    }
+
+    /// Only a drain of their node makes the endpoints of ready pods terminate.
+    fn is_node_drained(&self) -> bool {
+        let (pods, context) = (pods_of(&self.parts()), self.context);
+        context.cluster.shared.with_view(|view| has_terminating_endpoint(view, &context.node, &pods))
     }
 
     fn is_any_ready(&self, parts: &[Part]) -> bool {

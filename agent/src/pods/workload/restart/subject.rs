@@ -204,6 +204,14 @@ pub(super) fn is_only_copy(view: &NodeView, node: &str, pods: &BTreeSet<Namespac
     is_endpoint
 }
 
+pub(super) fn has_terminating_endpoint(view: &NodeView, node: &str, pods: &BTreeSet<NamespacedName>) -> bool {
+    view.services.iter().any(|(name, service)| {
+        let is_own = |endpoint: &Endpoint| pods.contains(&NamespacedName::new(&name.namespace, &endpoint.pod_name));
+        let mut own = service.endpoints.on_nodes(|name| name == node).filter(is_own);
+        own.any(|endpoint| EndpointState::of(&endpoint).is_terminating())
+    })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -40,6 +40,7 @@ fn read_purpose(unit: &str) -> anyhow::Result<Option<Purpose>> {
 }
 
 pub(super) async fn run(state_dir: &Path, unit: &str) -> anyhow::Result<()> {
+    extend_timeout(TIMEOUT_EXTENSION).await;
     let state = Unit::read(unit)?;
     // A unit that has crashed, and that systemd starts again, has no connections left.
     if !state.has("ActiveState=active") && !state.has("ActiveState=reloading") {
