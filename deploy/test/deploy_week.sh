@@ -68,7 +68,7 @@ set_up_shop() {
     # shellcheck disable=SC2016 # the host's shell expands it
     succeeds "$host" 'cd /srv/shop && for version in 1 2 3 broken crashing; do
       mkdir -p releases/$version && echo $version > releases/$version/version; done
-      ln -s releases/1 current && cp shop.service /etc/systemd/system && systemctl enable --now shop'
+      ln -s releases/1 current && cp deploy.sh /root && cp shop.service /etc/systemd/system && systemctl enable --now shop'
   done
   succeeds flh1 'fairlead init'
   read_tokens
@@ -96,16 +96,19 @@ set_up_cache() {
 }
 
 week_host_by_host() {
-  local host
+  local host started cache_start='podman inspect --format {{.State.StartedAt}} cache'
   step "deployments host by host"
   week_load flh1
   for host in $three; do
-    succeeds "$host" 'ln -sfn releases/2 /srv/shop/current && sudo fairlead restart shop'
+    succeeds "$host" 'ln -sfn releases/2 /srv/shop/current'
+    example 'sudo fairlead restart shop' "$host" "curl -sf http://$host:8000/ | grep :2"
     said "shop.service is ready, and all nodes use it"
     succeeds "$host" "fairlead restart cache -- $(cache_container 2)"
   done
   expect_version shop 2
   expect_version cache 2
+  started=$(on flh2 "$cache_start")
+  example 'sudo fairlead restart container cache --grace 10s' flh2 "[ \"\$($cache_start)\" != '$started' ]"
   for host in $three; do succeeds "$host" 'systemctl restart shop'; done
   within 30 "a restarted unit does not return" serves_everywhere shop 2
   load_held "fairlead restart for the unit and a recreated container, and systemctl restart"
@@ -117,7 +120,7 @@ week_all_at_once() {
   week_load flh2
   succeeds_on_all 'ln -sfn releases/3 /srv/shop/current && systemctl restart shop'
   within 30 "a restarted unit does not return" serves_everywhere shop 3
-  succeeds_on_all 'sudo fairlead restart container cache --grace 10s'
+  succeeds_on_all 'fairlead restart cache'
   said "Waiting for the restart of container cache on flh"
   mkdir -p "$run/recipe/releases/4"
   echo 4 > "$run/recipe/releases/4/version"
@@ -138,7 +141,7 @@ hosts_with_release() {
 # bad_release VERSION REASON LOG_LINE
 bad_release() {
   local first
-  [ "$(exit_codes_of "cd /srv/shop; echo $1 > next; fairlead restart shop --timeout 8s -- ./deploy.sh")" = "1 1 1" ] ||
+  [ "$(exit_codes_of "echo $1 > /srv/shop/next; fairlead restart shop --timeout 8s -- ./deploy.sh")" = "1 1 1" ] ||
     { cat "$run/section.log"; fail "the release $1 does not fail everywhere"; }
   first=$(hosts_with_release "$1")
   [[ $first == flh? ]] || fail "the release $1 reached ${first:-no host}"
@@ -146,7 +149,8 @@ bad_release() {
   said "$3"
   said "restart of shop.service on $first has failed"
   within 30 "why does not name the host with the release $1" reports "why shop" "$first"
-  succeeds "$first" 'cd /srv/shop; echo 4 > next; sudo fairlead restart shop -- ./deploy.sh'
+  succeeds "$first" 'echo 4 > /srv/shop/next'
+  example 'sudo fairlead restart shop -- ./deploy.sh' "$first" "curl -sf http://$first:8000/"
   expect_version shop 4
 }
 
@@ -286,14 +290,19 @@ restarts_with_broken_fairlead() {
 
 restarts_undone() {
   local expose='fairlead expose unit shop --port 80 --target-port 8000'
-  local is_gone='! ls -d /etc/systemd/system/{fairlead-drain-*,shop.service.wants} 2> /dev/null | grep . && systemctl is-active shop'
+  local is_gone='! ls -d /etc/systemd/system/{fairlead-drain-*,shop.service.wants} 2> /dev/null | grep .'
   step "declining and undoing the drain"
-  succeeds flh3 "$expose --no-drain && $is_gone"
+  succeeds flh3 "$expose --no-drain && systemctl is-active shop && $is_gone"
   succeeds flh3 "$expose && systemctl is-active fairlead-drain-shop"
+  fails_with flh3 'echo crashing > /srv/shop/next; fairlead restart shop -- ./deploy.sh' "did not become ready"
+  fails_with flh2 'fairlead restart shop' "on flh3 has failed"
+  succeeds flh2 'fairlead restart shop --force'
+  fails_with flh1 'fairlead restart shop' "on flh3 has failed"
   succeeds flh3 "$expose --remove && $is_gone"
-  succeeds flh2 "fairlead leave && $is_gone"
+  succeeds flh1 'fairlead restart shop'
+  succeeds flh2 "fairlead leave && systemctl is-active shop && $is_gone"
   takes_less_than 5 flh1 'systemctl restart shop'
-  held "--no-drain, --remove and leave remove it, and an only copy does not wait"
+  held "--no-drain, --remove and leave remove it, a removed copy blocks no other, and an only copy does not wait"
 }
 
 phase_restarts() {

@@ -1,10 +1,14 @@
 """Docker or Podman on a machine, with the web application of the recipes. The `docker` command works with both."""
 
+import json
 import tarfile
+from pathlib import Path
 
 from deploy.harness.namespaces import WORK, cgroup
+from deploy.harness.sandbox import HOME, TOOLS_ROOT
 from deploy.harness.system import wait_for
 from deploy.test.tools.machine import Machine
+from deploy.test.tools.programs import add_program
 
 IMAGE = "registry.example.com/shop/web"
 # It listens only after a while, and exits as soon as it gets the stop signal: the two ways to lose a request.
@@ -30,6 +34,19 @@ def start_podman(machine: Machine) -> None:
         "[network]\nnetwork_backend = 'netavark'\n",
     )
     _serve(machine, "env", "STORAGE_DRIVER=vfs", "podman", "system", "service", "--time=0", "unix:///run/docker.sock")
+
+
+def download_compose(directory: Path) -> None:
+    add_program(directory, "docker-compose", "docker-compose", "docker-compose")
+
+
+def install_compose() -> None:
+    """Makes `docker compose` work for a project in the home directory whose service is `web`."""
+    plugins = HOME / ".docker/cli-plugins"
+    plugins.mkdir(parents=True)
+    (plugins / "docker-compose").symlink_to(TOOLS_ROOT / "bin/docker-compose")
+    # The sandbox removes this control group afterwards.
+    (HOME / "compose.override.yaml").write_text(json.dumps({"services": {"web": {"cgroup_parent": cgroup()}}}))
 
 
 def _serve(machine: Machine, *command: str) -> None:

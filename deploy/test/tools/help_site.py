@@ -19,10 +19,10 @@ from deploy.test.tools.lab import SUITE
 from deploy.test.tools.machine import Machine
 
 
-def scenario(name, summary):
+def scenario(name, summary, **options):
     """Registers a function that takes a Site."""
     fields = {"modes": ("nftables",), "packages": ("databases", "host-profiles", "recipes")}
-    return SUITE.register(name, summary, lambda function, case: function(Site(case)), **fields)
+    return SUITE.register(name, summary, lambda function, case: function(Site(case)), **fields, **options)
 
 
 class Site:

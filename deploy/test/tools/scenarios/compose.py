@@ -2,27 +2,24 @@
 
 import contextlib
 import http.client
-import json
 import threading
 from collections import Counter
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 from deploy.harness.case import differs
-from deploy.harness.namespaces import cgroup
-from deploy.harness.sandbox import HOME, TOOLS_ROOT
-from deploy.test.tools.container_engines import import_image, start_docker, start_podman
+from deploy.test.tools.container_engines import (
+    download_compose,
+    import_image,
+    install_compose,
+    start_docker,
+    start_podman,
+)
 from deploy.test.tools.lab import Lab, scenario
 from deploy.test.tools.machine import Machine
 from deploy.test.tools.manual import load_recipe
-from deploy.test.tools.programs import add_program
 
 PAUSE_SECONDS = 0.005
 MIN_REQUESTS = 200
-
-
-def prepare(directory: Path) -> None:
-    add_program(directory, "docker-compose", "docker-compose", "docker-compose")
 
 
 def request(address: str) -> str:
@@ -62,7 +59,7 @@ def load(clients: list[Machine], address: str) -> Iterator[list[str]]:
     machines=2,
     containers=True,
     recipe=True,
-    prepare=prepare,
+    prepare=download_compose,
     start_engine=start_podman,
 )
 @scenario(
@@ -71,16 +68,12 @@ def load(clients: list[Machine], address: str) -> Iterator[list[str]]:
     machines=2,
     containers=True,
     recipe=True,
-    prepare=prepare,
+    prepare=download_compose,
     start_engine=start_docker,
 )
 def compose(lab: Lab, start_engine: Callable[[Machine], None]) -> None:
     create_service, deploy = load_recipe("compose")
-    plugins = HOME / ".docker/cli-plugins"
-    plugins.mkdir(parents=True)
-    (plugins / "docker-compose").symlink_to(TOOLS_ROOT / "bin/docker-compose")
-    # The sandbox removes this control group afterwards.
-    (HOME / "compose.override.yaml").write_text(json.dumps({"services": {"web": {"cgroup_parent": cgroup()}}}))
+    install_compose()
     lab.administrator_shell(create_service)
     address = lab.cluster.api("/api/v1/namespaces/default/services/web")["spec"]["clusterIP"]
 

@@ -1,7 +1,17 @@
 """The help's examples on containers and the pod network."""
 
+import json
+
 from deploy.harness.namespaces import cgroup
-from deploy.test.tools.container_engines import IMAGE, import_image, start_docker, start_podman
+from deploy.harness.sandbox import HOME
+from deploy.test.tools.container_engines import (
+    IMAGE,
+    download_compose,
+    import_image,
+    install_compose,
+    start_docker,
+    start_podman,
+)
 from deploy.test.tools.help_site import Site, answers, scenario
 
 # It becomes healthy later than it listens, so a probe of the port alone would let `expose` return too early.
@@ -46,4 +56,28 @@ def containers(site: Site) -> None:
     # Not every kernel has WireGuard. The host profiles send packets through it in one that does.
     site.example(
         "fairlead network enable --transport wireguard", "fairlead network status | grep 'transport wireguard'"
+    )
+
+
+@scenario(
+    "help-compose", "the help's examples that deploy a Compose project have their effect", prepare=download_compose
+)
+def compose(site: Site) -> None:
+    start_docker(site.n1)
+    install_compose()
+    site.start_cluster([site.n1], {"n1": site.n1})
+    site.shell("fairlead dns install", site.n1)
+    site.shell("fairlead create service clusterip web --tcp 80:80")
+
+    def prepare_release(version: int) -> str:
+        """Returns the condition that the Service answers with this version."""
+        import_image(site.n1, version)
+        labels = {"fairlead.io/name": "web", "fairlead.io/probe": "http:/"}
+        web = {"image": f"{IMAGE}:{version}", "ports": ["8080:80"], "labels": labels}
+        (HOME / "compose.yaml").write_text(json.dumps({"name": "shop", "services": {"web": web}}))
+        return answers("web", f"n1-{version}")
+
+    site.example("sudo fairlead restart compose shop -- docker compose up -d", prepare_release(1), on=site.n1)
+    site.example(
+        "sudo fairlead agent hold --compose-project shop -- docker compose up -d", prepare_release(2), on=site.n1
     )
