@@ -13,8 +13,8 @@ use fairlead_proto::v1::access_client::AccessClient;
 use fairlead_proto::v1::{
     AgentMessage, ApplyRequest, BindRequest, Container, CreateRequest, CreateUserTokenRequest, DeletePodRequest,
     DeleteRequest, GetRequest, Hello, HistoryRequest, Input, IssueUserRequest, JoinRequest, Kind, ListRequest,
-    ObjectKey, ObjectMeta, Pod, PodSpec, RevisionsRequest, RoleBinding, TellRequest, UnbindRequest, UpdateRequest,
-    WatchRequest, WritePodRequest, agent_message, input,
+    ObjectKey, ObjectMeta, Pod, PodSpec, RevisionsRequest, RoleBinding, TakeTurnRequest, TellRequest, UnbindRequest,
+    UpdateRequest, UpdateTurnRequest, WatchRequest, WritePodRequest, agent_message, input,
 };
 use prost::Message as _;
 use prost_types::FileDescriptorSet;
@@ -537,6 +537,12 @@ fn sample_request(rpc: &str) -> Vec<u8> {
         "Workloads/Tell" => {
             TellRequest { node: "own".into(), reason: "X".into(), ..TellRequest::default() }.encode_to_vec()
         }
+        "Restarts/TakeTurn" => {
+            TakeTurnRequest { node: "own".into(), workload: "web".into(), ..TakeTurnRequest::default() }.encode_to_vec()
+        }
+        "Restarts/UpdateTurn" => {
+            UpdateTurnRequest { node: "own".into(), workload: "web".into(), ..Default::default() }.encode_to_vec()
+        }
         "Members/Join" => JoinRequest { name: "n1".into(), ..JoinRequest::default() }.encode_to_vec(),
         _ => Vec::new(),
     }
@@ -623,6 +629,8 @@ const ALLOWED_CALLERS: &[(&str, &str)] = &[
     ("Maintenance/Diagnose", "a"),
     ("NodeSync/Sync", "w"),
     ("NodeDns/Follow", "ow"),
+    ("Restarts/TakeTurn", "w"),
+    ("Restarts/UpdateTurn", "w"),
     ("Workloads/WritePod", "w"),
     ("Workloads/DeletePod", "w"),
     ("Workloads/Tell", "w"),
