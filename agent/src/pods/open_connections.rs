@@ -52,7 +52,8 @@ impl OpenConnections {
     pub async fn list(&self, addresses: &BTreeSet<SocketAddr>) -> io::Result<BTreeSet<ConnectionId>> {
         let addresses = addresses.clone();
         let is_listed = move |connection: &OpenConnection| {
-            addresses.contains(&connection.flow.destination) || addresses.contains(&connection.flow.answered_from)
+            let ends = [connection.flow.destination, connection.flow.answered_from];
+            !connection.is_in_handshake && ends.iter().any(|end| addresses.contains(end))
         };
         let open = spawn_in_namespace(self.namespace.clone(), move || list_open(&Family::ALL, is_listed)).await??;
         Ok(open.iter().map(|connection| (connection.client, connection.flow.destination)).collect())

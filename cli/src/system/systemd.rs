@@ -2,9 +2,6 @@
 
 use super::command;
 use std::path::Path;
-use std::time::Duration;
-
-const JOURNAL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns whether systemd is the init system of this host.
 pub fn is_running() -> bool {
@@ -14,21 +11,6 @@ pub fn is_running() -> bool {
 /// Runs `systemctl` and returns its standard output.
 pub fn systemctl(arguments: &[&str]) -> anyhow::Result<String> {
     command::change("systemctl", &[&["--no-ask-password"], arguments].concat())
-}
-
-/// Returns the last `lines` that a unit has logged since its latest start, with those of systemd about it.
-pub fn recent_log(name: &str, lines: &str) -> String {
-    let unit = Unit::read(name).ok();
-    let selection = match unit.as_ref().and_then(Unit::invocation) {
-        // The first selects the program's own lines, and the second those of systemd about it.
-        Some(id) => vec![format!("_SYSTEMD_INVOCATION_ID={id}"), "+".to_owned(), format!("INVOCATION_ID={id}")],
-        // systemd forgets the ID of a unit that has ended without an error.
-        None => vec![format!("--unit={name}")],
-    };
-    let _ = command::run("journalctl", &["--sync"], "", JOURNAL_TIMEOUT);
-    let mut arguments = vec!["--lines", lines, "--output=cat", "--quiet", "--no-pager"];
-    arguments.extend(selection.iter().map(String::as_str));
-    command::run("journalctl", &arguments, "", JOURNAL_TIMEOUT).unwrap_or_default()
 }
 
 /// The state of a unit.

@@ -1,13 +1,14 @@
 //! Starts and stops the units.
 
 use crate::system::command;
-use crate::system::systemd::{Unit, recent_log, systemctl};
+use crate::system::systemd::{Unit, systemctl};
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// Allows for `network-online.target`, which some hosts reach only after two minutes.
 const START_TIMEOUT: Duration = Duration::from_secs(180);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Creates the users and directories, and makes systemd read the units.
 pub fn prepare() -> anyhow::Result<()> {
@@ -85,9 +86,13 @@ pub fn disable(name: &str) -> anyhow::Result<()> {
 
 /// Returns the last lines that a unit has logged since its latest start, to append to an error.
 pub fn log_tail(name: &str) -> String {
-    if Unit::read(name).ok().is_none_or(|unit| unit.invocation().is_none()) {
+    let Some(id) = Unit::read(name).ok().and_then(|unit| unit.invocation().map(str::to_owned)) else {
         return format!("; see `journalctl -u {name}`");
-    }
-    let log = recent_log(name, "8");
+    };
+    let _ = command::run("journalctl", &["--sync"], "", QUERY_TIMEOUT);
+    // The first selects the program's own lines, and the second those of systemd about it.
+    let (own, about) = (format!("_SYSTEMD_INVOCATION_ID={id}"), format!("INVOCATION_ID={id}"));
+    let arguments = ["--lines=8", "--output=cat", "--quiet", "--no-pager", &own, "+", &about];
+    let log = command::run("journalctl", &arguments, "", QUERY_TIMEOUT).unwrap_or_default();
     format!("; `journalctl -u {name}` ends with:{}", log.lines().map(|line| format!("\n  {line}")).collect::<String>())
 }

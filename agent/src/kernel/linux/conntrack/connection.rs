@@ -21,6 +21,8 @@ pub(crate) struct OpenConnection {
     pub(super) id: [u8; 4],
     /// Whether Fairlead's rules have marked it.
     is_admitted: bool,
+    /// Whether the client has not completed the handshake. That of a half-open probe stays so for a minute.
+    pub(crate) is_in_handshake: bool,
 }
 
 impl OpenConnection {
@@ -32,6 +34,7 @@ impl OpenConnection {
             reply_destination: entry.reply_destination,
             id,
             is_admitted: entry.is_admitted,
+            is_in_handshake: entry.is_in_handshake,
         }
     }
 
