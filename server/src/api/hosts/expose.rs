@@ -10,6 +10,7 @@ use crate::machine::State;
 use crate::pki::Identity;
 use fairlead_proto::convert::is_dns1123_label;
 use fairlead_proto::internal::v1::{Delete, command, put, rejection};
+use fairlead_proto::model::host::stored_report;
 use fairlead_proto::model::{Key, exposed};
 use fairlead_proto::v1::{
     ExposeChange, ExposeRequest, ExposeResponse, Kind, NodeProgress, Object, Service, ServicePort, ServiceSpec,
@@ -110,11 +111,11 @@ impl HostsService {
 
     async fn find(&self, state: &State, key: &Key, node: &str) -> Result<ExposeResponse, Status> {
         let mut response = describe(state, key, node)?;
-        // A stopped unit has no pod, so only its node's report shows that it exists.
+        // A stopped unit or a removed container has no pod, so only its node's reports show that it exists.
         if !response.unused_ports.is_empty() {
             let overview = self.access.nodes.overview().await;
             let mut others = overview.nodes.iter().filter(|other| other.name != node);
-            if !overview.known || others.any(may_have_stopped_unit) {
+            if !overview.known || others.any(may_have_stopped_unit) || has_inactive_copy(state, key, node) {
                 response.unused_ports.clear();
             }
         }
@@ -124,6 +125,14 @@ impl HostsService {
 
 fn may_have_stopped_unit(node: &NodeProgress) -> bool {
     !node.live || node.workloads.as_ref().is_some_and(|report| report.stopped > 0)
+}
+
+/// Returns whether a node other than `node` has exposed a program in the Service that does not run.
+fn has_inactive_copy(state: &State, service: &Key, node: &str) -> bool {
+    let others = state.nodes().filter(|other| other.metadata.as_ref().is_some_and(|metadata| metadata.name != node));
+    let mut inactive =
+        others.filter_map(|other| stored_report(other).inactive_workloads).flat_map(|report| report.workloads);
+    inactive.any(|copy| copy.namespace == service.namespace && copy.labels.get(exposed::LABEL) == Some(&service.name))
 }
 
 fn change_spec(spec: &mut ServiceSpec, request: &ExposeRequest, unused: &[ServicePort]) -> Result<(), Status> {
