@@ -21,9 +21,10 @@ pub(super) fn set_up(unit: &str, is_declined: bool, steps: Steps) -> Option<Stri
             return Ok(None);
         }
         companion.install()?;
-        let name = companion.name();
         Ok(Some(format!(
-            "`systemctl restart {unit}` now drains the unit first, on one host at a time ({name}; --no-drain declines this)."
+            "`systemctl restart {unit}` now drains the unit first, and the hosts take turns.\n\
+             That is the job of {}, which --no-drain declines.",
+            companion.name()
         )))
     });
     result.unwrap_or_else(|error| {
@@ -33,10 +34,16 @@ pub(super) fn set_up(unit: &str, is_declined: bool, steps: Steps) -> Option<Stri
 }
 
 /// Returns the unit that a workload file of `expose` names.
-fn unit_in(path: &Path) -> Option<String> {
+pub(super) fn unit_in(path: &Path) -> Option<String> {
     let text = read_small_file(path).ok().filter(|text| text.starts_with(EXPOSED_HEADER))?;
     let workload = manifest::documents(&text).ok()?.into_iter().next()?;
     workload["systemd"].as_str().map(str::to_owned)
+}
+
+/// Returns whether two names, which may be aliases, stand for one unit.
+pub(super) fn is_same_unit(first: &str, second: &str) -> bool {
+    let main_name = |name: &str| Companion::of(name).map_or_else(|_| name.to_owned(), |it| it.unit().to_owned());
+    first == second || main_name(first) == main_name(second)
 }
 
 /// Removes the companions of the units that no file in `directory` exposes any longer.

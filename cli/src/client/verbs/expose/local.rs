@@ -134,6 +134,17 @@ impl Exposure {
         })
     }
 
+    /// Describes the unit or container that the file at `path` exposes, if this exposure is of another one.
+    pub fn other_program_in(&self, path: &Path) -> Option<String> {
+        if let Some(container) = read_container(path) {
+            return (Some(&container) != self.container.as_ref()).then(|| format!("container {container}"));
+        }
+        let unit = drain::unit_in(path)?;
+        // A file keeps its unit when only its port is named.
+        let is_other = self.unit.as_ref().map_or(self.container.is_some(), |own| !drain::is_same_unit(own, &unit));
+        is_other.then(|| format!("unit {unit}"))
+    }
+
     /// Returns the file for the pods' port of this name.
     pub fn path(&self, directory: &Path, port_name: &str) -> PathBuf {
         let infix = if port_name == exposed::PORT_NAME { String::new() } else { format!(".{port_name}") };
@@ -236,7 +247,7 @@ pub async fn run(global: &GlobalOptions, args: &ExposeArgs, source: &Source<'_>)
     let (port, port_name) = choose_port(&exposure, args.port, spec_of(&before), &directory);
     let path = exposure.path(&directory, &port_name);
     let earlier_port = read_local_port(&path);
-    let earlier_container = read_container(&path).filter(|earlier| Some(earlier) != exposure.container.as_ref());
+    let replaced = exposure.other_program_in(&path);
     let is_free = !files::is_present(&path) || earlier_port.is_some();
     anyhow::ensure!(is_free, "{} exists already; choose another --name", path.display());
     let old_text = read_small_file(&path).ok();
@@ -276,21 +287,25 @@ pub async fn run(global: &GlobalOptions, args: &ExposeArgs, source: &Source<'_>)
     }
     let service = exposure.manifest(wait_until_ready(&node, &exposure, port, endpoint).await?);
     let service = service.context("the Service was deleted")?;
-    let action = match (&existing, earlier_port, earlier_container) {
+    let action = match (&existing, earlier_port, replaced) {
         (None, ..) => "exposed".to_owned(),
         _ if !has_port => format!("exposed on port {port} too"),
-        (.., Some(earlier)) => format!("exposed, and no longer uses this host's container {earlier}"),
+        (.., Some(earlier)) => format!("exposed, and no longer uses this host's {earlier}"),
         (_, Some(earlier), _) if earlier != exposure.local_port => {
             format!("exposed with this host's port {} instead of {earlier}", exposure.local_port)
         }
         _ if is_probe_changed => "exposed with the new probe".to_owned(),
+        (_, Some(_), _) => "exposed on this host".to_owned(),
         _ => "exposed on this host too".to_owned(),
     };
     let summary = describe_access(&service, port, &cluster.cluster_domain, address);
     print_result(DisplayObject { resource: &SERVICES, value: service }, &action, &format).map_err(request_error)?;
     if args.write.output.is_none() {
         summary.iter().for_each(|line| println!("  {line}"));
-        drain_notice.inspect(|notice| println!("{notice}"));
+        drain_notice.iter().flat_map(|notice| notice.lines()).for_each(|line| println!("{line}"));
+        if let Some(name) = exposure.unit.as_ref().or(exposure.container.as_ref()) {
+            println!("To deploy without losing requests, and to stop a bad release, use `fairlead restart {name}`.");
+        }
         println!("To undo this, repeat the command with --remove.");
     }
     Ok(())

@@ -79,7 +79,8 @@ pub struct ExposeArgs {
     /// Priority of this host's port, unit or container; with a lower one than the others, it is a backup [default: 0]
     #[arg(long, allow_negative_numbers = true)]
     priority: Option<i32>,
-    /// Do not drain the unit before systemd stops or restarts it, and remove that drain if it is set up
+    /// Do not drain the unit before systemd stops or restarts it, and remove that drain if it is set up. With it, a restart
+    /// waits up to 5 minutes for its turn and 30 s for open connections, and a stop up to 10 s for those
     #[arg(long)]
     no_drain: bool,
     /// Take this host's port, unit or container out of the Service again, or only its --port. A port that no other host

@@ -23,8 +23,12 @@ pub(super) async fn run(writer: &ServiceWriter<'_>, directory: &Path) -> anyhow:
         (None, local) => port.protocol == exposure.protocol && read_local_port(&path_of(port)) == Some(local),
     };
     let mut ports: Vec<&ServicePort> = spec_of(&before).iter().flat_map(|spec| &spec.ports).filter(is_named).collect();
-    let has_container = |path: &Path| exposure.container.is_none() || read_container(path) == exposure.container;
-    ports.retain(|port| read_local_port(&path_of(port)).is_none() || has_container(&path_of(port)));
+    let has_program = |path: &Path| match (&exposure.unit, &exposure.container) {
+        (None, None) => true,
+        (Some(_), _) => exposure.other_program_in(path).is_none(),
+        (None, container) => read_container(path) == *container,
+    };
+    ports.retain(|port| read_local_port(&path_of(port)).is_none() || has_program(&path_of(port)));
     let mut paths: Vec<PathBuf> = ports.iter().map(|port| path_of(port)).collect();
     if before.service.is_none() {
         let prefix = format!("{name}.{}.", exposure.namespace);
@@ -32,10 +36,13 @@ pub(super) async fn run(writer: &ServiceWriter<'_>, directory: &Path) -> anyhow:
         paths = files::entries(directory);
         paths.retain(|path| path.file_name().is_some_and(|file| is_of_service(&file.to_string_lossy())));
     }
-    paths.retain(|path| read_local_port(path).is_some() && has_container(path));
+    paths.retain(|path| read_local_port(path).is_some() && has_program(path));
     // An interrupted command has deleted the file, and left the port.
     let has_unused_port = ports.iter().any(|port| before.unused_ports.contains(port));
-    anyhow::ensure!(!paths.is_empty() || has_unused_port, "this host exposes no such port in service {name}");
+    anyhow::ensure!(
+        !paths.is_empty() || has_unused_port,
+        "this host exposes no such port in service {name}; if the Service has another name, pass --name"
+    );
     for path in &paths {
         if steps.begin(&format!("Deleting {}", path.display())) {
             files::remove_if_present(path).with_context(|| format!("failed to remove {}", path.display()))?;
