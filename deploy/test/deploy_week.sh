@@ -50,7 +50,8 @@ reports() {
 
 # week_load HOST: asks both LoadBalancer addresses from outside, and the unit's ClusterIP from HOST.
 week_load() {
-  local address
+  local address vip
+  # shellcheck disable=SC2034 # load_begin reads it
   vip=$(on flh1 "fairlead get service shop -o 'jsonpath={.spec.clusterIP}'")
   load_begin "$1"
   for address in $shop_address $cache_address; do
@@ -60,20 +61,21 @@ week_load() {
   sleep 1
 }
 
+# set_up_shop [FLAG…]: the flags are those of `expose`.
 set_up_shop() {
   local host
   for host in $three; do
     provide "$host" linked
     tar -c -C week . | on "$host" 'mkdir -p /srv/shop && tar -x --no-same-owner -C /srv/shop'
     # shellcheck disable=SC2016 # the host's shell expands it
-    succeeds "$host" 'cd /srv/shop && for version in 1 2 3 broken crashing; do
+    succeeds "$host" 'cd /srv/shop && for version in 1 2 3 broken crashing short-lived; do
       mkdir -p releases/$version && echo $version > releases/$version/version; done
       ln -s releases/1 current && cp deploy.sh /root && cp shop.service /etc/systemd/system && systemctl enable --now shop'
   done
   succeeds flh1 'fairlead init'
   read_tokens
   for host in flh2 flh3; do succeeds "$host" "fairlead join --role server $server_token"; done
-  for host in $three; do succeeds "$host" 'fairlead expose unit shop --port 80 --target-port 8000 --probe http:/'; done
+  for host in $three; do succeeds "$host" "fairlead expose unit shop --port 80 --target-port 8000 $*"; done
   said 'systemctl restart shop.*drains'
 }
 
@@ -199,7 +201,7 @@ week_reboots() {
 
 phase_week() {
   step "a unit and a container on three hosts"
-  set_up_shop
+  set_up_shop --probe http:/
   set_up_cache
   succeeds flh1 "fairlead create addresspool lan --addresses $shop_address-$cache_address"
   for name in shop cache; do
@@ -247,6 +249,18 @@ restarts_with_turn_taken() {
   held "the turn ends if the command or its agent dies"
 }
 
+restarts_without_clients() {
+  step "restarts without clients"
+  for _ in 1 2 3; do
+    succeeds flh1 'fairlead restart shop --min-ready 0s'
+    ! grep "open connection" "$run/section.log" || fail "a restart waits for a connection that no client has opened"
+  done
+  succeeds flh2 'echo short-lived > /srv/shop/next'
+  fails_with flh2 'fairlead restart shop -- ./deploy.sh' "did not become ready" "out of memory"
+  succeeds flh2 'echo 1 > /srv/shop/next; fairlead restart shop -- ./deploy.sh'
+  held "probes do not count as connections, and a copy that crashes after three seconds does not count as ready"
+}
+
 restarts_with_long_request() {
   step "a request of six seconds"
   # shellcheck disable=SC2016 # the host's shell expands it
@@ -292,6 +306,7 @@ restarts_undone() {
   local expose='fairlead expose unit shop --port 80 --target-port 8000'
   local is_gone='! ls -d /etc/systemd/system/{fairlead-drain-*,shop.service.wants} 2> /dev/null | grep .'
   step "declining and undoing the drain"
+  fails_with flh3 'fairlead expose unit ssh --name shop --remove' "exposes no such port"
   succeeds flh3 "$expose --no-drain && systemctl is-active shop && $is_gone"
   succeeds flh3 "$expose && systemctl is-active fairlead-drain-shop"
   fails_with flh3 'echo crashing > /srv/shop/next; fairlead restart shop -- ./deploy.sh' "did not become ready"
@@ -307,10 +322,11 @@ restarts_undone() {
 
 phase_restarts() {
   step "a unit on three hosts"
-  set_up_shop
+  set_up_shop --probe half-open:
   within 30 "not every host serves" serves_everywhere shop 1
   held "it is exposed"
   restarts_with_turn_taken
+  restarts_without_clients
   restarts_with_long_request
   restarts_with_broken_fairlead
   restarts_undone

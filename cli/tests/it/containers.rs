@@ -167,7 +167,7 @@ fn restart_replaces_containers_and_changes_nothing_if_it_cannot() {
     eventually("the container returns after a failed command", || host.serving_run());
     let (code, output) = restart("wbe", "touch ran");
     assert!(
-        code == Some(1) && output.contains("wbe is not a workload on this host; it has container shop-web-1"),
+        code == Some(1) && output.contains("named wbe is a workload on this host; it has container shop-web-1"),
         "{output}"
     );
     host.agent.kill_9();

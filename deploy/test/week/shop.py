@@ -1,11 +1,14 @@
 """A web server whose requests take 0.3 s, and which dies at once on SIGTERM. Usage: shop.py PORT RELEASE_DIRECTORY.
 
-The directory's file `version` says how it behaves: `broken` answers with status 500, and `crashing` exits at once.
+The directory's file `version` says how it behaves: `broken` answers with status 500, `crashing` exits at once, and
+`short-lived` after three seconds.
 """
 
 import http.server
+import os
 import socket
 import sys
+import threading
 import time
 from pathlib import Path
 
@@ -34,7 +37,14 @@ class Server(http.server.ThreadingHTTPServer):
     request_queue_size = 128
 
 
+def crash():
+    print("out of memory", file=sys.stderr, flush=True)
+    os._exit(1)
+
+
 print(f"starting version {version}", file=sys.stderr, flush=True)
 if version == "crashing":
     sys.exit("the configuration is missing")
+if version == "short-lived":
+    threading.Timer(3, crash).start()
 Server(("", int(sys.argv[1])), Handler).serve_forever()

@@ -39,6 +39,8 @@ const MAX_CONCURRENT_REQUESTS: usize = 512;
 const MAX_QUEUED_EVENTS: usize = 64;
 /// How long a client may take to send its request, and the agent to read the sources of workloads.
 const START_TIMEOUT: Duration = Duration::from_secs(3);
+/// How long a request waits for its target to become a workload.
+const NEW_WORKLOAD_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// What restarts need of the agent's other tasks.
 #[derive(Clone)]
@@ -73,7 +75,12 @@ impl RestartContext {
         }
         let may_be_new =
             matches!(request.purpose, Purpose::Deploy(options) | Purpose::Confirm(options) if options.has_command);
-        self.with_host(|host| host.resolve(&request.target, may_be_new))
+        let resolve = || self.with_host(|host| host.resolve(&request.target, may_be_new));
+        // `expose` does not wait for the agent to read the file of a unit that is stopped.
+        let _ =
+            timeout(NEW_WORKLOAD_TIMEOUT, async { while resolve().is_err() && discovered.changed().await.is_ok() {} })
+                .await;
+        resolve()
     }
 }
 

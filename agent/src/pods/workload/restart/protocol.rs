@@ -54,6 +54,8 @@ pub struct DeployOptions {
     pub grace: Option<Duration>,
     /// How long the new copy may take to become ready.
     pub timeout: Duration,
+    /// How long it must then stay ready.
+    pub min_ready: Duration,
 }
 
 /// The client's first line.

@@ -20,8 +20,6 @@ const LOCAL_POLL_INTERVAL: Duration = Duration::from_millis(50);
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The time for the requests that connection tracking does not show as open: those over UDP, and those on their way.
 const LINGER: Duration = Duration::from_secs(1);
-/// How long a new copy must stay ready. A program without a probe is ready until it crashes.
-const SETTLING_TIME: Duration = Duration::from_secs(2);
 /// How long the news of a restart may take to reach the agent.
 const DISCOVERY_DELAY: Duration = Duration::from_millis(500);
 /// How long systemd may take to stop a drained unit, which can include stopping the units that depend on it.
@@ -43,6 +41,8 @@ struct Limits {
     nodes: Duration,
     /// For the new copy to be ready.
     ready: Duration,
+    /// For which it must stay ready, because a program can crash soon after its start.
+    min_ready: Duration,
     /// For a program that does not run to start.
     start: Duration,
 }
@@ -50,10 +50,11 @@ struct Limits {
 impl Limits {
     /// For a unit that systemd stops or restarts. Whatever goes wrong, it does so after these.
     const UNIT: Self = Self {
-        turn: Duration::from_secs(3 * 60),
+        turn: Duration::from_secs(5 * 60),
         servers: Duration::from_millis(2_500),
         nodes: Duration::from_secs(4),
         ready: Duration::from_secs(60),
+        min_ready: Duration::from_secs(2),
         start: Duration::from_secs(15),
     };
     /// For `fairlead restart`, which has a user's attention.
@@ -62,13 +63,19 @@ impl Limits {
         servers: Duration::from_secs(6),
         nodes: Duration::from_secs(20),
         ready: Duration::ZERO,
+        min_ready: Duration::ZERO,
         start: Duration::from_secs(3),
     };
-    /// How long a unit's stop waits for open connections at most. Idle ones would otherwise use up the grace period.
-    const UNIT_CONNECTIONS: Duration = Duration::from_secs(10);
+    /// The longest grace periods of a unit's restart and of its stop. Idle connections use all of it.
+    const UNIT_RESTART_GRACE: Duration = Duration::from_secs(30);
+    const UNIT_STOP_GRACE: Duration = Duration::from_secs(10);
 
     fn of_deploy(options: DeployOptions) -> Self {
-        Self { ready: options.timeout.min(COMMAND_LIMIT), ..Self::DEPLOY }
+        Self {
+            ready: options.timeout.min(COMMAND_LIMIT),
+            min_ready: options.min_ready.min(COMMAND_LIMIT),
+            ..Self::DEPLOY
+        }
     }
 }
 
@@ -200,18 +207,18 @@ impl Session<'_> {
             return self.client.send(Event::Drained(Vec::new()));
         }
         let before = self.parts();
-        self.let_unit_stop(&before).await;
+        self.let_unit_stop(&before, Limits::UNIT_RESTART_GRACE).await;
         self.finish(&before, limits).await;
     }
 
     async fn stop_unit(&self) {
-        self.let_unit_stop(&self.parts()).await;
+        self.let_unit_stop(&self.parts(), Limits::UNIT_STOP_GRACE).await;
         self.turn.end(TurnUpdate::Release, "").await;
     }
 
     /// Drains a unit, and keeps it out of its Services until systemd has stopped it.
-    async fn let_unit_stop(&self, parts: &[Part]) {
-        let grace = self.grace_period(parts).min(Limits::UNIT_CONNECTIONS);
+    async fn let_unit_stop(&self, parts: &[Part], max_grace: Duration) {
+        let grace = self.grace_period(parts).min(max_grace);
         let _hold = self.drain(parts, grace, Limits::UNIT).await;
         // The stop was cancelled, or systemd has not waited for the drain.
         if *self.client.state.borrow() == ClientState::Gone {
@@ -384,7 +391,7 @@ impl Session<'_> {
             let since = unchanged.map_or_else(Instant::now, |(.., since)| since);
             let is_late = Instant::now() >= deadline;
             match &now {
-                Progress::Ready if since.elapsed() >= SETTLING_TIME => return Ok(()),
+                Progress::Ready if since.elapsed() >= limits.min_ready => return Ok(()),
                 Progress::Down(part) if is_late || since.elapsed() >= limits.start => {
                     let program = part.as_ref().map(|part| part.program.clone());
                     let reason =
@@ -405,6 +412,8 @@ impl Session<'_> {
             Some(pod) => self.turn.unready_reason(pod).await,
             None => None,
         };
+        // That is the name of the only container in a workload's pod, which means nothing to the user of a unit.
+        let cause = cause.map(|cause| cause.trim_start_matches("container workload: ").to_owned());
         let cause = cause.unwrap_or_else(|| format!("{} has no ready pod; see `fairlead check`", part.program));
         NotReady {
             reason: format!("{cause} (after {} s)", limits.ready.as_secs()),

@@ -81,7 +81,7 @@ impl Host<'_> {
         candidates.dedup_by_key(|subject| self.parts(subject));
         match candidates.as_slice() {
             [only] => Ok(only.clone()),
-            [] => Err(format!("{name} is not a workload on this host; {}", self.describe_workloads())),
+            [] => Err(self.explain_absence(target, name)),
             [first, second, ..] => Err(format!(
                 "{name} could be {first} or {second}; put `unit`, `container` or `compose` before the name"
             )),
@@ -134,17 +134,30 @@ impl Host<'_> {
         if parts.is_empty() { vec![part] } else { parts }
     }
 
-    fn describe_workloads(&self) -> String {
+    /// Says that `target`, which has this `name`, is no workload, and what the user may have meant.
+    fn explain_absence(&self, target: &Target, name: &str) -> String {
         let units = self.desired.pods.values().filter_map(|pod| pod.unit.as_deref());
         let units = units.map(|unit| self.main_name(unit).to_owned());
         let containers = self.containers().map(|(_, container)| format!("container {}", container.name));
         let names: BTreeSet<String> = units.chain(containers).collect();
         let listed: Vec<&str> = names.iter().take(MAX_LISTED).map(String::as_str).collect();
-        match names.len() - listed.len() {
-            _ if names.is_empty() => "no unit or container here is one; see `fairlead expose --help`".to_owned(),
-            0 => format!("it has {}", listed.join(", ")),
-            more => format!("it has {} and {more} more", listed.join(", ")),
-        }
+        let others = match names.len() - listed.len() {
+            _ if names.is_empty() => "none".to_owned(),
+            0 => listed.join(", "),
+            more => format!("{} and {more} more", listed.join(", ")),
+        };
+        let to_create =
+            |kind: &str| format!(" To create a missing one, run `fairlead restart {kind} {name} -- COMMAND`.");
+        let (kind, advice) = match target {
+            Target::Any(_) => ("unit or container", to_create("container")),
+            Target::Unit(_) => ("unit", String::new()),
+            Target::Container(_) => ("container", to_create("container")),
+            Target::ComposeProject(_) => ("Compose project", to_create("compose")),
+        };
+        format!(
+            "no {kind} named {name} is a workload on this host; it has {others}\n\
+             To make a program a workload, see `fairlead expose --help`.{advice}"
+        )
     }
 }
 
@@ -270,9 +283,13 @@ mod tests {
             (any("api"), false, "container api"),
             (any("blog"), false, "Compose project blog"),
             (any("shop"), false, "shop could be Compose project shop or container shop"),
-            (any("new"), true, "new is not a workload on this host; it has container blog-web-1, container shop-api-1"),
-            (Target::Unit("new".into()), true, "new is not a workload"),
-            (Target::Container("new".into()), false, "new is not a workload"),
+            (
+                any("new"),
+                true,
+                "no unit or container named new is a workload on this host; it has container blog-web-1",
+            ),
+            (Target::Unit("new".into()), true, "no unit named new"),
+            (Target::Container("new".into()), false, "no container named new"),
             (Target::Container("new".into()), true, "container new"),
             (Target::Unit("web*".into()), false, "\"web*\" is a pattern"),
         ] {

@@ -40,6 +40,9 @@ pub struct RestartArgs {
     /// How long the new copy may take to become ready
     #[arg(long, default_value = "60s", value_parser = duration::parse)]
     timeout: Duration,
+    /// How long it must then stay ready. Raise this if a bad release crashes only after a while
+    #[arg(long, default_value = "5s", value_parser = duration::parse)]
+    min_ready: Duration,
     /// The agent's state directory [default: that of the installed agent]
     #[arg(long, env = "FAIRLEAD_STATE_DIR")]
     state_dir: Option<PathBuf>,
@@ -65,7 +68,8 @@ fn parse_target(words: &[String]) -> anyhow::Result<Target> {
         "container" => Ok(Target::Container(name)),
         "compose" | "project" | "compose-project" => Ok(Target::ComposeProject(name)),
         _ => bail!(
-            "{kind:?} is not `unit`, `container` or `compose`; name one workload of this host, as in `fairlead restart {name}`"
+            "{kind:?} is not `unit`, `container` or `compose`. Name one workload of this host, as in `fairlead restart \
+             shop` or `fairlead restart unit shop`, and put your own command after `--`"
         ),
     }
 }
@@ -85,7 +89,13 @@ pub async fn run(args: &RestartArgs) -> anyhow::Result<()> {
         return before_stop::run(&state_dir, unit).await;
     }
     let has_command = !args.command.is_empty();
-    let options = DeployOptions { force: args.force, has_command, grace: args.grace, timeout: args.timeout };
+    let options = DeployOptions {
+        force: args.force,
+        has_command,
+        grace: args.grace,
+        timeout: args.timeout,
+        min_ready: args.min_ready,
+    };
     let request = Request { target, purpose: Purpose::Deploy(options) };
     let mut connection = Connection::open(&state_dir, &request).await.map_err(|error| unreachable_agent(&error))?;
     let event = follow(&mut connection).await.context("nothing was restarted")?;
@@ -156,6 +166,8 @@ async fn restart(programs: &[Program], own_command: &[OsString]) -> anyhow::Resu
     let commands =
         if own_command.is_empty() { programs::restart_commands(programs) } else { vec![own_command.to_vec()] };
     let mut terminate = unix::signal(SignalKind::terminate())?;
+    // If a lost terminal ended only this process, the turn would end while the command is still at work.
+    let _ignored = unix::signal(SignalKind::hangup())?;
     for words in commands {
         let Some((program, arguments)) = words.split_first() else { continue };
         let line = words.iter().map(|word| word.to_string_lossy()).collect::<Vec<_>>().join(" ");
@@ -198,7 +210,7 @@ mod tests {
         assert_eq!(parse("container/shop").unwrap(), Target::Container("shop".into()));
         assert_eq!(parse("compose shop").unwrap(), Target::ComposeProject("shop".into()));
         for (line, expected) in
-            [("service/shop", "`fairlead restart shop`"), ("unit/", "empty"), ("a b c", "after `--`")]
+            [("shop ./deploy.sh", "\"shop\" is not `unit`"), ("unit/", "empty"), ("a b c", "after `--`")]
         {
             let error = parse(line).unwrap_err().to_string();
             assert!(error.contains(expected), "{line}: {error}");

@@ -1,13 +1,13 @@
 //! The commands of systemd, Docker and Podman that restart a program and show its log.
 
-use crate::system::{command, systemd};
+use crate::system::command;
 use fairlead_agent::internal::restart::Program;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
 
-const LOG_LINES: &str = "10";
+const LOG_LINES: &str = "15";
 const LOG_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of programs whose log an error shows.
 const MAX_LOGS: usize = 3;
@@ -58,7 +58,13 @@ pub(super) fn log_tails(programs: &[Program]) -> String {
 /// Returns the command that shows a program's log, and the end of that log.
 fn log_tail(program: &Program) -> (String, String) {
     match program {
-        Program::Unit(name) => (format!("journalctl -u {name}"), systemd::recent_log(name, LOG_LINES)),
+        Program::Unit(name) => {
+            let _ = command::run("journalctl", &["--sync"], "", LOG_TIMEOUT);
+            // The latest run may have logged nothing yet, so this has the earlier ones too.
+            let arguments = [&format!("--unit={name}"), "--lines", LOG_LINES, "--output=cat", "--quiet", "--no-pager"];
+            let log = command::run("journalctl", &arguments, "", LOG_TIMEOUT).unwrap_or_default();
+            (format!("journalctl -u {name}"), log)
+        }
         Program::Container { engine, socket, name } => {
             let tool = engine_command(engine, socket.as_deref());
             // The engine repeats a container's standard error on its own, and only a shell keeps the two streams in order.
