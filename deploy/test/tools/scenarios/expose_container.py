@@ -10,13 +10,13 @@ from deploy.harness.namespaces import cgroup
 from deploy.harness.process import started_processes
 from deploy.harness.sandbox import HOME
 from deploy.harness.system import wait_for
-from deploy.test.tools.container_engines import IMAGE, import_image, start_docker, start_podman
+from deploy.test.tools.container_engines import IMAGE, download_compose, import_image, start_docker, start_podman
 from deploy.test.tools.lab import Lab, scenario
 from deploy.test.tools.machine import Machine
-from deploy.test.tools.scenarios.compose import load, prepare, request
+from deploy.test.tools.scenarios.compose import load, request
 
 FILE = "/etc/fairlead/workloads.d/shop.default.exposed.yaml"
-OPTIONS = {"machines": 2, "containers": True, "recipe": True, "prepare": prepare}
+OPTIONS = {"machines": 2, "containers": True, "recipe": True, "prepare": download_compose}
 
 
 @scenario("expose-container-podman", "the same with Podman", start_engine=start_podman, **OPTIONS)
