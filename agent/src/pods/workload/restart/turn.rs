@@ -30,9 +30,10 @@ pub(super) enum TurnError {
 
 impl From<Status> for TurnError {
     fn from(status: Status) -> Self {
+        // Servers up to 0.5.0 deny the RPCs that they do not know, unless they run without TLS.
+        let is_unknown = status.code() == Code::Unimplemented || status.message().contains("fairlead.v1.Restarts/");
         match status.code() {
-            // Servers up to 0.5.0 deny the RPCs that they do not know.
-            Code::Unimplemented | Code::PermissionDenied if !status.message().contains("leases") => {
+            Code::Unimplemented | Code::PermissionDenied if is_unknown => {
                 Self::Rejected("the servers are older than this node, and grant no turns".to_owned())
             }
             Code::PermissionDenied | Code::InvalidArgument | Code::FailedPrecondition => {
