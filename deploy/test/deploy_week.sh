@@ -176,6 +176,7 @@ week_crash() {
     within 30 "$command does not name the crash" reports "$command" "shop.service failed on flh2 (signal KILL"
     said "journalctl -u shop"
   done
+  reports "why shop" "Next: on flh2: journalctl" || fail "why does not suggest the log"
   succeeds flh2 'fairlead restart shop'
   expect_version shop 4
   load_held "only requests in flight fail, and the crash is named" "$crashed"
@@ -188,6 +189,7 @@ week_reboots() {
     step "maintenance of $host"
     week_load "$other"
     succeeds "$other" "fairlead drain node $host"
+    reports check "drain node $host --undo" || fail "check does not mention the drain"
     $hosts shutdown "$host"
     boot_host "$host"
     succeeds "$other" "fairlead drain node $host --undo"
@@ -197,6 +199,17 @@ week_reboots() {
     expect_all_is_well
     other=$host
   done
+}
+
+week_withdrawal() {
+  step "the container leaves two hosts, and is missing on the third"
+  succeeds flh2 'podman stop cache && fairlead restart cache && podman rm --force cache'
+  within 30 "check does not name the missing container" reports check "container cache does not exist on flh2"
+  succeeds flh3 'fairlead expose container cache --remove'
+  succeeds flh1 'fairlead expose container cache --remove && fairlead get service cache'
+  succeeds flh2 "fairlead restart container cache -- $(cache_container 3)"
+  answers_are cache flh2:3 || fail "the recreated container gets no traffic"
+  held "the Service stays for it"
 }
 
 phase_week() {
@@ -216,6 +229,7 @@ phase_week() {
   week_bad_releases
   week_crash
   week_reboots
+  week_withdrawal
 }
 
 has_turn() { [ "$(on flh1 "fairlead get lease fairlead-restart-shop -o 'jsonpath={.spec.holderIdentity}'" 2> /dev/null)" = "$1" ]; }
@@ -306,6 +320,8 @@ restarts_undone() {
   local expose='fairlead expose unit shop --port 80 --target-port 8000'
   local is_gone='! ls -d /etc/systemd/system/{fairlead-drain-*,shop.service.wants} 2> /dev/null | grep .'
   step "declining and undoing the drain"
+  succeeds flh3 'fairlead expose unit shop --port 80 --pod-labels tier=web'
+  serves_everywhere shop 1 || fail "a new label takes the unit out of its Service"
   fails_with flh3 'fairlead expose unit ssh --name shop --remove' "exposes no such port"
   succeeds flh3 "$expose --no-drain && systemctl is-active shop && $is_gone"
   succeeds flh3 "$expose && systemctl is-active fairlead-drain-shop"

@@ -76,8 +76,10 @@ pub fn diagnose_service(facts: &ServiceFacts) -> Diagnosis {
     findings.extend(check_name_resolution(facts));
     let failures = findings.iter().filter(|finding| finding.level == Level::Wrong);
     let first_failure = failures.min_by_key(|finding| finding.topic == topic::SERVICE_PATH_AVAILABLE);
-    let next = match first_failure {
-        Some(finding) => finding.hint.clone(),
+    let failed_copy = findings.iter().find(|finding| finding.level == Level::Warn && finding.topic == topic::WORKLOADS);
+    let log_command = failed_copy.and_then(|finding| finding.details.last());
+    let next = match first_failure.map(|finding| &finding.hint).or(log_command) {
+        Some(command) => command.clone(),
         None if clients::are_failing(facts) => clients::top_command(facts),
         None => checks.trace_command(),
     };

@@ -220,6 +220,7 @@ async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Valu
     }
     let mut node_results = nodes::evaluate(&status, revision, &dataplanes);
     nodes::note_responding_hosts(&mut node_results, &node_facts::responding_hosts(&servers, &status.nodes).await);
+    nodes::note_drained(&mut node_results, &node_facts::drained_nodes(&servers).await);
     nodes::add_resolution(&mut node_results, expected.as_ref(), &dataplanes);
     nodes::add_path_failures(&mut node_results, &tests);
     sections.extend(nodes::sections(&node_results));

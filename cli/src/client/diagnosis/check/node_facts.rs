@@ -6,6 +6,7 @@ use crate::client::diagnosis::check::resolution::Expected;
 use crate::client::diagnosis::paths::{self, PathTests};
 use crate::client::diagnosis::why::nodes::outage;
 use crate::client::failure::Failure;
+use fairlead_proto::model::annotations::DRAIN;
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key};
 use fairlead_proto::v1::{
     DataplaneRequest, GetRequest, Kind, ListRequest, NodeDataplane, NodeProgress, Object, OutsideDnsQuery, ResolveQuery,
@@ -72,4 +73,12 @@ pub async fn responding_hosts(servers: &ServerPool, nodes: &[NodeProgress]) -> V
         (reason == AGENT_NOT_RESPONDING).then_some(name)
     };
     futures::future::join_all(nodes.iter().filter(|node| !node.live).map(get)).await.into_iter().flatten().collect()
+}
+
+/// Returns the nodes that are drained. A user who may not list Nodes gets none.
+pub async fn drained_nodes(servers: &ServerPool) -> Vec<String> {
+    let request = ListRequest { kind: Kind::Node.into(), ..ListRequest::default() };
+    let nodes = servers.list(request).await.map(|response| response.items).unwrap_or_default();
+    let drained = nodes.iter().map(Object::metadata).filter(|metadata| metadata.annotations.contains_key(DRAIN));
+    drained.map(|metadata| metadata.name.clone()).collect()
 }

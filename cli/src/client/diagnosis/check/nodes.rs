@@ -129,6 +129,14 @@ pub fn note_responding_hosts(evaluated: &mut [NodeFindings], responding: &[Strin
     }
 }
 
+/// Adds a note for each of the `drained` nodes, because a drain is easily forgotten.
+pub fn note_drained(evaluated: &mut [NodeFindings], drained: &[String]) {
+    for entry in evaluated.iter_mut().filter(|entry| drained.contains(&entry.node)) {
+        let undo = format!("fairlead drain node {} --undo", entry.node);
+        entry.findings.push(Finding::note(format!("drained: its pods get no traffic until `{undo}`")));
+    }
+}
+
 /// Checks what the agent reports without being asked, and includes the finding on `drift`.
 fn check_progress(node: &NodeProgress, revision: u64, drift: Finding) -> Vec<Finding> {
     let mut findings = Vec::new();

@@ -151,7 +151,8 @@ impl<'a> ReturningNode<'a> {
             if Instant::now() >= deadline {
                 return Err(Failure::local(format!(
                     "node {node} is no longer drained, but timed out waiting for its pods:\n  {}\n\
-                     Repeat the command to wait again, or add --no-wait if they are not meant to return",
+                     `fairlead check` says why a workload does not run. Repeat the command to wait again, or add \
+                     --no-wait if they are not meant to return",
                     missing.join("\n  ")
                 )));
             }

@@ -237,8 +237,7 @@ pub async fn run(global: &GlobalOptions, args: &ExposeArgs, source: &Source<'_>)
     let address = cluster.node_addresses.iter().find_map(|address| address.parse().ok());
     let address = address.context("this host's agent has not registered; see `systemctl status fairlead-agent`")?;
     let before = node.expose(exposure.request(0)).await?;
-    let is_unit_probe = exposure.unit.is_some() && exposure.probe.is_some();
-    if args.target_port.is_none() && (is_unit_probe || exposure.container.is_some()) {
+    if args.target_port.is_none() && (exposure.unit.is_some() || exposure.container.is_some()) {
         exposure.keep_local_port(args.port, spec_of(&before), &directory);
     }
     let endpoint = check_endpoint(&mut exposure, address, &installed.agent.data_dir()).await?;
