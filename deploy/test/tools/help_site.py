@@ -15,14 +15,16 @@ from deploy.harness.process import Process
 from deploy.harness.sandbox import HOME
 from deploy.harness.system import Failure, Result, poll, wait_for
 from deploy.test.hosts.case import LAN
-from deploy.test.tools.lab import SUITE
+from deploy.test.tools.lab import PREPARATIONS, SUITE
 from deploy.test.tools.machine import Machine
 
 
-def scenario(name, summary, **options):
-    """Registers a function that takes a Site."""
+def scenario(name, summary, prepare=None):
+    """Registers a function that takes a Site. `prepare` runs outside the sandbox, where it can download programs."""
+    if prepare:
+        PREPARATIONS[name] = prepare
     fields = {"modes": ("nftables",), "packages": ("databases", "host-profiles", "recipes")}
-    return SUITE.register(name, summary, lambda function, case: function(Site(case)), **fields, **options)
+    return SUITE.register(name, summary, lambda function, case: function(Site(case)), **fields)
 
 
 class Site:
