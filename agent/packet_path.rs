@@ -41,6 +41,11 @@ pub(crate) mod stages {
     /// Later than the chains of any known firewall.
     const AFTER_FIREWALLS: i32 = 30_000;
 
+    // `fairlead-firewall`. A packet is still as its client has dialled it.
+    pub(crate) const HOST_RULES: Stage = nat(PREROUTING, -120);
+    /// Replaces [`HOST_RULES`] while the host's firewall denies packets of established connections.
+    pub(crate) const HOST_RULES_FOR_EVERY_PACKET: Stage = filter(PREROUTING, -120);
+
     // `fairlead`, the nftables data plane.
     pub(crate) const SOURCE_RANGES: Stage = filter(ENTRY, -110);
     pub(crate) const SERVICES: Stage = nat(ENTRY, -100);
@@ -161,6 +166,8 @@ pub(crate) mod marks {
 
     /// The packet mark bit that requests masquerading. kube-proxy uses the same bit.
     pub const MASQUERADE_MARK: u32 = 0x4000;
+    /// The packet mark bit with which the copy of the host's firewall notes an accept. It is cleared again there.
+    pub(crate) const PASSED_MARK: u32 = 0x8000_0000;
     /// The highest byte of the packet marks for source routing. The lowest is the number of the uplink.
     pub(crate) const UPLINK_MARK_BYTE: u8 = 0x7d;
     /// The highest byte of the packet mark with which IPVS mode has a reply routed instead of bridged.

@@ -154,6 +154,8 @@ impl FromStr for Mode {
 pub struct RunOptions {
     /// Accept Service traffic ahead of the host's iptables firewall.
     pub manage_firewall: bool,
+    /// With [`Self::manage_firewall`], also accept the Service traffic that the host's firewall denies to other machines.
+    pub bypass_firewall: bool,
     /// Set the sysctls, routes and hairpin mode that Service traffic needs.
     pub manage_network: bool,
     /// Node-local DNS. With `None` the agent serves no DNS and leaves the node-local address as it is.
@@ -184,6 +186,7 @@ impl Default for RunOptions {
     fn default() -> Self {
         Self {
             manage_firewall: true,
+            bypass_firewall: false,
             manage_network: true,
             dns: None,
             monitor_hosts: true,

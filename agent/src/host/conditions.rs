@@ -20,6 +20,8 @@ const MAX_LISTED_OVERLAPS: usize = 4;
 
 /// The type of the firewall's condition.
 pub const FIREWALL: &str = "FirewallAllowsServices";
+/// The type of the condition of firewall rules that the clients of Services do not pass.
+pub(super) const FIREWALL_APPLIES: &str = "FirewallAppliesToServices";
 /// The type of the condition of the node-local DNS address.
 pub const NODE_LOCAL_DNS: &str = "NodeLocalDNSAvailable";
 /// The type of the condition of the path probes.
@@ -43,6 +45,7 @@ pub(super) const CONNTRACK_TABLE_AVAILABLE: &str = "ConntrackTableAvailable";
 #[must_use]
 pub fn is_examined(report: &HostReport) -> bool {
     let early = [
+        FIREWALL_APPLIES,
         NODE_LOCAL_DNS,
         SERVICE_PATH,
         ADDRESSES_STABLE,

@@ -6,6 +6,7 @@
 use super::node_address::{self, Hints};
 use crate::host::bridges::{self, HostState};
 use crate::host::conditions::{self, Reporter};
+use crate::host::firewall::inbound::{Inbound, Surface};
 use crate::host::firewall::probes::Context;
 use crate::host::forwarding::Forwarding;
 use crate::host::overlap::{self, Overlap};
@@ -103,6 +104,9 @@ pub struct HostController {
     facts_are_stale: bool,
     /// Whether [`Self::apply`] has work to do.
     settings_are_stale: bool,
+    inbound: Option<Inbound>,
+    /// What `inbound` was last told to protect.
+    surface: Option<Surface>,
 }
 
 impl HostController {
@@ -127,7 +131,14 @@ impl HostController {
             families: Vec::new(),
             facts_are_stale: true,
             settings_are_stale: true,
+            inbound: None,
+            surface: None,
         }
+    }
+
+    pub(super) fn with_inbound(mut self, inbound: Inbound) -> Self {
+        self.inbound = Some(inbound);
+        self
     }
 
     pub(super) fn reporter(&self) -> Reporter {
@@ -362,6 +373,32 @@ impl HostController {
         });
     }
 
+    /// Applies the host's firewall to the frontends that the kernel is about to get, so that none is open for a moment.
+    pub(crate) fn protect_new_frontends(&mut self, facts: &NodeFacts) {
+        if !self.settings_are_stale {
+            return;
+        }
+        let mut surface = self.current_surface(facts);
+        // The former frontends are still served until the update is complete.
+        for (frontend, exposure) in self.surface.iter().flat_map(|former| &former.frontends) {
+            surface.frontends.entry(*frontend).or_insert(*exposure);
+        }
+        self.protect(surface);
+    }
+
+    fn current_surface(&self, facts: &NodeFacts) -> Surface {
+        let (usage, _) = &*self.outputs.firewall.borrow();
+        let frontends = usage.frontends.values().flatten().map(|(frontend, exposure)| (*frontend, *exposure));
+        Surface::new(frontends.collect(), facts, &self.network, &self.peers.all)
+    }
+
+    fn protect(&mut self, surface: Surface) {
+        if let Some(inbound) = self.inbound.as_ref().filter(|_| self.surface.as_ref() != Some(&surface)) {
+            inbound.protect(surface.clone());
+            self.surface = Some(surface);
+        }
+    }
+
     /// Applies the host settings and reports the conditions. The kernel must hold the rules for `facts` in these families.
     pub fn apply(&mut self, facts: &NodeFacts, families: Vec<Family>) {
         if !self.settings_are_stale && self.families == families {
@@ -369,6 +406,7 @@ impl HostController {
         }
         self.settings_are_stale = false;
         self.families = families;
+        self.protect(self.current_surface(facts));
 
         let advertised = self.advertised();
         let mut host_conditions = self.apply_settings(facts);

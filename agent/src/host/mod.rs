@@ -81,6 +81,8 @@ pub struct Options {
     pub(crate) chain_prefix: String,
     /// Whether the agent may add its accept chain to the host's firewall.
     pub(crate) manage_firewall: bool,
+    /// Whether strangers' connections to Services pass a copy of the host's firewall first.
+    pub(crate) applies_firewall: bool,
     /// Whether the agent may change sysctls, routes and bridges. Otherwise it only reports on them.
     pub(crate) manage_network: bool,
     pub(crate) is_ipvs: bool,
@@ -171,6 +173,7 @@ impl Host {
         // The firewall task also feeds the controller, with the ports that it discovers in the host's NAT rules.
         let to_firewall = channel::Sender::default();
         let firewall = Firewall::open(options.clone(), reporter.clone(), discovered).await;
+        let inbound = firewall.inbound.clone();
         tasks.spawn_infallible("firewall", firewall.run(to_firewall.subscribe(), cancel.clone()));
 
         tasks.spawn_infallible("server names", names.run(cancel.clone()));
@@ -187,7 +190,7 @@ impl Host {
             bridges: to_bridges,
             uplinks: to_source_routes,
         };
-        let controller = HostController::new(options, inputs, outputs, record);
+        let controller = HostController::new(options, inputs, outputs, record).with_inbound(inbound);
         Ok(Self { controller: Some(controller), node_ip, report, published })
     }
 }

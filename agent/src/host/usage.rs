@@ -1,5 +1,6 @@
 //! Tracks what the Services require of this host besides rules, updated one Service at a time. Pure.
 
+use crate::host::firewall::inbound::frontends::{self, Exposure, Frontend};
 use crate::plan::internal::EndpointState;
 use crate::plan::service::{Protocol, is_large, serves_dns};
 use crate::plan::{Family, NodeFacts};
@@ -29,6 +30,8 @@ pub struct Usage {
     pub local: BTreeMap<NamespacedName, LocalEndpoints>,
     /// External and load balancer addresses.
     pub external_ips: BTreeMap<NamespacedName, Vec<IpAddr>>,
+    /// The addresses and ports that are meant for other machines.
+    pub(super) frontends: BTreeMap<NamespacedName, BTreeMap<Frontend, Exposure>>,
     /// Services whose external clients this node forwards to other hosts.
     pub forwarded: BTreeSet<NamespacedName>,
     /// Services whose external clients stay on the node that they reach.
@@ -107,6 +110,8 @@ impl Usage {
         changed |= set_entry(&mut self.local, name, local);
         changed |= set_entry(&mut self.own_addresses, name, own_addresses);
         changed |= set_entry(&mut self.external_ips, name, Some(external_ips).filter(|ips| !ips.is_empty()));
+        let frontends = Some(frontends::of_service(&item)).filter(|frontends| !frontends.is_empty());
+        changed |= set_entry(&mut self.frontends, name, frontends);
         changed |= set_member(&mut self.forwarded, name, is_forwarded);
         changed |= set_member(&mut self.externally_local, name, is_exposed && item.external_local);
 

@@ -20,12 +20,14 @@ pub(crate) const PODS_TABLE: &str = "fairlead-pods";
 pub(crate) const POLICY_TABLE: &str = "fairlead-policy";
 /// Holds back new connections while the open ones are reset.
 pub(crate) const CLOSING_TABLE: &str = "fairlead-closing";
+/// Applies the host's nftables rules to strangers' connections to Services.
+pub(crate) const HOST_RULES_TABLE: &str = "fairlead-firewall";
 
 /// The one table that a second process, the DNS standby, writes too.
 pub(crate) const STANDBY_TABLE: &str = DNS_TABLE;
 
 /// The names of the nftables tables. Each may exist in several families.
-pub(crate) const TABLES: [&str; 9] = [
+pub(crate) const TABLES: [&str; 10] = [
     DNS_TABLE,
     OUTLIER_TABLE,
     POOLS_TABLE,
@@ -35,6 +37,7 @@ pub(crate) const TABLES: [&str; 9] = [
     PODS_TABLE,
     POLICY_TABLE,
     CLOSING_TABLE,
+    HOST_RULES_TABLE,
 ];
 
 /// The iptables chains of one feature, which are changed together.
@@ -46,6 +49,14 @@ pub(crate) struct ChainGroup {
     /// The built-in chains that may jump to them.
     pub built_in: &'static [&'static str],
     pub families: &'static [Family],
+}
+
+impl ChainGroup {
+    /// Returns whether a chain is one of [`Self::names`], or is generated for this group.
+    pub fn has_chain(&self, name: &str) -> bool {
+        let is_copy = name.strip_prefix(HOST_RULES_CHAIN).is_some_and(|rest| rest.starts_with('-'));
+        self.names.contains(&name) || (is_copy && *self == HOST_RULES_CHAINS)
+    }
 }
 
 /// Accepts the Service traffic between containers ahead of the rules that isolate their engine's networks.
@@ -111,7 +122,13 @@ pub(crate) const CLOSING_CHAINS: ChainGroup = ChainGroup {
     families: &Family::ALL,
 };
 
-pub(crate) const CHAIN_GROUPS: [&ChainGroup; 8] = [
+/// The first chain of [`HOST_RULES_CHAINS`]. The names of the others are generated, and begin with this one and a hyphen.
+pub(crate) const HOST_RULES_CHAIN: &str = "FAIRLEAD-HOST";
+/// What [`HOST_RULES_TABLE`] does, for the host's iptables rules.
+pub(crate) const HOST_RULES_CHAINS: ChainGroup =
+    ChainGroup { table: "mangle", names: &[HOST_RULES_CHAIN], built_in: &["PREROUTING"], families: &Family::ALL };
+
+pub(crate) const CHAIN_GROUPS: [&ChainGroup; 9] = [
     &ACCEPT_CHAINS,
     &CONFINED_CHAINS,
     &DOCKER_RAW_CHAINS,
@@ -120,9 +137,10 @@ pub(crate) const CHAIN_GROUPS: [&ChainGroup; 8] = [
     &PROBES_CHAINS,
     &BRIDGE_CHAINS,
     &CLOSING_CHAINS,
+    &HOST_RULES_CHAINS,
 ];
 
 /// Returns whether an iptables chain is listed here, and therefore belongs to no data plane.
 pub(crate) fn has_chain(name: &str) -> bool {
-    CHAIN_GROUPS.iter().any(|group| group.names.contains(&name))
+    CHAIN_GROUPS.iter().any(|group| group.has_chain(name))
 }

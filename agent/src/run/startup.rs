@@ -283,6 +283,7 @@ fn host_options(
         state_dir: config.state_dir.clone(),
         chain_prefix: config.chain_prefix.clone(),
         manage_firewall: options.manage_firewall,
+        applies_firewall: options.manage_firewall && !options.bypass_firewall,
         manage_network: options.manage_network,
         is_ipvs,
         routes_pods: is_ipvs && has_pod_ranges,

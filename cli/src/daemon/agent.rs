@@ -76,9 +76,9 @@ pub struct AgentArgs {
     /// Masquerade all traffic to ClusterIPs
     #[arg(long, env = "FAIRLEAD_MASQUERADE_ALL")]
     masquerade_all: bool,
-    /// Accept Service traffic ahead of the host's iptables rules (Docker, ufw) [default: auto]
+    /// How Services pass the host's firewall [default: auto]
     #[arg(long, env = "FAIRLEAD_HOST_FIREWALL")]
-    host_firewall: Option<HostChanges>,
+    host_firewall: Option<HostFirewall>,
     /// Set the forwarding and conntrack sysctls, routes and hairpin mode that Service traffic needs [default: auto]
     #[arg(long, env = "FAIRLEAD_HOST_NETWORK")]
     host_network: Option<HostChanges>,
@@ -177,6 +177,18 @@ pub struct AgentArgs {
     /// TOML equivalent of the global `--insecure` flag.
     #[arg(skip)]
     insecure: bool,
+}
+
+/// How the connections to Services pass the host's firewall.
+#[derive(Clone, Copy, PartialEq, Eq, Deserialize, ValueEnum)]
+#[serde(rename_all = "lowercase")]
+enum HostFirewall {
+    /// Open what the Services ask for, and keep the clients out that the firewall denies explicitly
+    Auto,
+    /// Accept all Service traffic from other machines ahead of the firewall, even from clients that it denies
+    Bypass,
+    /// Change nothing, and report problems in the node's conditions
+    Off,
 }
 
 /// Whether the agent changes a part of the host's configuration.
@@ -357,7 +369,9 @@ fn run_options(args: &AgentArgs, file: &AgentArgs) -> anyhow::Result<RunOptions>
         args.dns_consistency.as_deref().or(file.dns_consistency.as_deref()),
     )?;
     let mut options = RunOptions::default();
-    options.manage_firewall = args.host_firewall.or(file.host_firewall) != Some(HostChanges::Off);
+    let host_firewall = args.host_firewall.or(file.host_firewall);
+    options.manage_firewall = host_firewall != Some(HostFirewall::Off);
+    options.bypass_firewall = host_firewall == Some(HostFirewall::Bypass);
     options.manage_network = args.host_network.or(file.host_network) != Some(HostChanges::Off);
     options.monitor_hosts = args.host_monitor.or(file.host_monitor) != Some(HostMonitor::Off);
     options.probe_paths = args.path_probes.or(file.path_probes) != Some(PathProbes::Off);

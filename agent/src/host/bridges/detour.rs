@@ -76,9 +76,9 @@ impl Detour {
 
     /// Returns the chains of the `mangle` table.
     pub fn chains(&self) -> [Chain; 2] {
-        let chain = |name, from, rules: &[String]| {
+        let chain = |name: &'static str, from, rules: &[String]| {
             let jump = Jump { from, matches: String::new(), position: Position::Anywhere };
-            Chain { name, rules: rules.to_vec(), jumps: vec![jump] }
+            Chain { name: name.into(), rules: rules.to_vec(), jumps: vec![jump] }
         };
         [
             chain(BRIDGE_PREROUTING_CHAIN, "PREROUTING", &self.prerouting),

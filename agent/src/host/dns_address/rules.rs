@@ -40,7 +40,7 @@ pub fn chain() -> Chain {
         matches: format!("-d {NODE_LOCAL_ADDRESS}/32"),
         position: Position::BeforeForeignRules { chain_prefix: None },
     };
-    Chain { name: DNS_CHAIN, rules, jumps: DNS_CHAINS.built_in.iter().map(jump).collect() }
+    Chain { name: DNS_CHAIN.into(), rules, jumps: DNS_CHAINS.built_in.iter().map(jump).collect() }
 }
 
 #[cfg(test)]

@@ -54,7 +54,7 @@ pub(super) fn docker_raw_chain(listing: &Listing, subnets: &[IpNet]) -> Option<C
     let is_needed = listing.has_chain(DOCKER_RAW_CHAIN) || listing.rules("PREROUTING").iter().any(is_protection);
     let position = Position::BeforeForeignRules { chain_prefix: None };
     (is_needed && !subnets.is_empty()).then(|| Chain {
-        name: DOCKER_RAW_CHAIN,
+        name: DOCKER_RAW_CHAIN.into(),
         rules: subnets.iter().map(|subnet| format!("-d {subnet} -j ACCEPT")).collect(),
         jumps: vec![Jump { from: "PREROUTING", matches: String::new(), position }],
     })
@@ -105,7 +105,7 @@ pub(super) fn chain(
     } else {
         [vec![accept_known], more_rules, vec![skip_others()], exemptions, vec![accept_all]].concat()
     };
-    Some(Chain { name: ACCEPT_CHAIN, rules, jumps })
+    Some(Chain { name: ACCEPT_CHAIN.into(), rules, jumps })
 }
 
 #[cfg(test)]

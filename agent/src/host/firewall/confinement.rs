@@ -205,7 +205,7 @@ pub(super) fn chains(all: &[Verdicts], is_ipvs: bool) -> BTreeMap<Family, Chain>
             }
         }
         if !jumps.is_empty() {
-            chains.insert(family, Chain { name: CONFINED_CHAIN, rules, jumps });
+            chains.insert(family, Chain { name: CONFINED_CHAIN.into(), rules, jumps });
         }
     }
     chains

@@ -107,7 +107,7 @@ pub(super) fn later_chains(listing: &Listing, bridges: &Bridges, first: &Chain, 
     let before_default =
         |&from: &&'static str| jump_before(from, listing.rules(from).into_iter().find(|rule| is_default(rule)));
     let mut chains = vec![Chain {
-        name: ACCEPT_LAST_CHAIN,
+        name: ACCEPT_LAST_CHAIN.into(),
         rules: [vec![accept], last_rules].concat(),
         jumps: built_in.iter().map(before_default).collect(),
     }];
@@ -117,7 +117,7 @@ pub(super) fn later_chains(listing: &Listing, bridges: &Bridges, first: &Chain, 
         let mut rules = vec![skip_others()];
         rules.extend(bridges.internal.iter().map(|bridge| format!("-i {bridge} -j RETURN")));
         rules.extend(bridges.all.iter().map(|bridge| format!("-o {bridge} -j ACCEPT")));
-        chains.push(Chain { name: ACCEPT_LOCAL_CHAIN, rules, jumps: vec![jump_before("FORWARD", isolation)] });
+        chains.push(Chain { name: ACCEPT_LOCAL_CHAIN.into(), rules, jumps: vec![jump_before("FORWARD", isolation)] });
     }
     chains
 }

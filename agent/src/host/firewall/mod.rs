@@ -1,5 +1,5 @@
-//! The task that maintains the accept chain in the host's firewall and reports the foreign rules that still block
-//! Service traffic.
+//! The task that maintains the accept chain in the host's firewall and the `inbound` copy of its rules, and reports the
+//! foreign rules that still block Service traffic.
 //!
 //! It reads the firewall when the kernel notifies it of a foreign change, and polls only iptables-legacy, which has no
 //! notifications.
@@ -8,6 +8,7 @@ pub mod accept;
 mod accept_chains;
 mod confinement;
 mod containers;
+pub(crate) mod inbound;
 pub(crate) mod isolation;
 pub mod probes;
 pub(super) mod programs;
@@ -24,6 +25,7 @@ use crate::runtime::last_error::LastError;
 use accept_chains::AcceptChains;
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::HostConditionState;
+use inbound::Inbound;
 use probes::Context;
 use programs::Rules;
 use std::io;
@@ -68,14 +70,17 @@ pub struct Firewall {
     /// Receives the published ports that a check finds in the host's NAT rules.
     discovered: watch::Sender<Vec<PublishedPort>>,
     accept_chains: Arc<Mutex<AcceptChains>>,
+    pub(super) inbound: Inbound,
 }
 
 impl Firewall {
     /// Creates the task and syncs the accept chain once.
     pub async fn open(options: Options, reporter: Reporter, discovered: watch::Sender<Vec<PublishedPort>>) -> Self {
         let accept_chains = Arc::new(Mutex::new(AcceptChains::new(options.clone())));
-        let firewall = Self { options, reporter, discovered, accept_chains };
+        let inbound = Inbound::new(&options, reporter.clone());
+        let firewall = Self { options, reporter, discovered, accept_chains, inbound };
         firewall.sync_accept_chains(&mut LastError::default()).await;
+        firewall.sync_inbound().await;
         firewall
     }
 
@@ -115,8 +120,9 @@ impl Firewall {
             let started = Instant::now();
             let bridges = bridge_names(input.borrow().1.as_ref());
             self.sync_accept_chains(&mut last_error).await;
+            let is_inbound_current = self.sync_inbound().await;
             // Neither the end of a failure nor a change to iptables-legacy is announced.
-            let must_poll = last_error.get().is_some() || self.has_legacy_tables().await;
+            let must_poll = last_error.get().is_some() || !is_inbound_current || self.has_legacy_tables().await;
             if started >= reread_at || must_poll {
                 changes.send_replace(());
                 let is_announced = !must_poll && !notified.is_closed();
@@ -154,6 +160,16 @@ impl Firewall {
         if let Some(error) = last_error.update(&synced.flatten()) {
             tracing::warn!(error, "cannot accept Service traffic in the host's firewall; retrying");
         }
+    }
+
+    /// Copies the host's rules again, and returns whether that worked. A failure is reported as a condition.
+    async fn sync_inbound(&self) -> bool {
+        let (inbound, chains) = (self.inbound.clone(), self.accept_chains.clone());
+        let follow = move || {
+            let bridges = chains.locked().bridges.clone();
+            inbound.follow_host(bridges)
+        };
+        self.in_namespace(follow).await.unwrap_or(false)
     }
 
     /// Returns whether iptables-legacy is in use.

@@ -75,7 +75,7 @@ pub fn parse(program: &str, family: Family, dump: &str, prefixes: &[String]) -> 
 }
 
 /// Takes the words of one line from `rest`. Quoted text, which may span lines, is one word and keeps its quotes.
-fn next_line<'a>(rest: &mut &'a str) -> Vec<&'a str> {
+pub fn next_line<'a>(rest: &mut &'a str) -> Vec<&'a str> {
     let mut words = Vec::new();
     if rest.starts_with('#') {
         *rest = rest.split_once('\n').map_or("", |(_, next)| next);

@@ -21,6 +21,9 @@ use ipnet::{IpNet, IpSubnets, Ipv4Subnets, Ipv6Subnets};
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 
+pub(crate) use self::iptables::next_line as next_iptables_line;
+pub(crate) use self::nftables::uses_sets as uses_nftables_sets;
+
 use self::facts::Facts;
 use self::fix::{Blocked, Fix};
 use self::model::{Base, Family, Origin, Stage, Step, Table};

@@ -90,12 +90,20 @@ fn base(chain: &Value) -> Option<Base> {
 
 /// iptables-nft gives every rule a counter and never uses nftables sets or maps.
 fn is_native(statements: &[Value]) -> bool {
-    let uses_set = |statement: &Value| {
-        let right = &statement["match"]["right"];
-        let named = right.as_str().is_some_and(|text| text.starts_with('@'));
-        named || right.get("set").is_some() || statement.get("vmap").is_some()
-    };
     statements.iter().any(uses_set) || !statements.iter().any(|statement| statement.get("counter").is_some())
+}
+
+fn uses_set(statement: &Value) -> bool {
+    let right = &statement["match"]["right"];
+    let named = right.as_str().is_some_and(|text| text.starts_with('@'));
+    named || right.get("set").is_some() || statement.get("vmap").is_some()
+}
+
+/// Returns whether any rule of a listing uses a set or a map.
+pub fn uses_sets(json: &str) -> bool {
+    let root: Value = serde_json::from_str(json).unwrap_or_default();
+    let objects = root["nftables"].as_array().into_iter().flatten();
+    objects.filter_map(|object| object["rule"]["expr"].as_array()).flatten().any(uses_set)
 }
 
 fn rule(statements: &Value) -> Vec<Step> {

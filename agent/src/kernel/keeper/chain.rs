@@ -1,12 +1,13 @@
 //! Describes iptables chains, and plans the input for `iptables-restore` that installs them. Pure.
 
 use crate::kernel::catalog::ChainGroup;
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
 /// A chain of Fairlead's, and the rules of built-in chains that lead to it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Chain {
-    pub name: &'static str,
+    pub name: Cow<'static, str>,
     /// Each as it follows `-A NAME`.
     pub rules: Vec<String>,
     /// At most one for each built-in chain.
@@ -134,16 +135,23 @@ enum Change<'a> {
     /// Deletes the jumps from a built-in chain to `target`, and inserts `wanted` instead.
     ReplaceJumps {
         from: &'static str,
-        target: &'static str,
+        target: &'a str,
         wanted: Option<&'a Jump>,
     },
-    Delete(&'static str),
+    Delete(&'a str),
 }
 
 /// Returns the changes in an order that iptables accepts: a chain must exist while anything jumps to it.
-fn changes<'a>(group: &ChainGroup, listing: &Listing, wanted: &'a [Chain]) -> Vec<Change<'a>> {
+fn changes<'a>(group: &ChainGroup, listing: &'a Listing, wanted: &'a [Chain]) -> Vec<Change<'a>> {
+    let mut names = group.names.to_vec();
+    let listed = listing.0.lines().filter_map(|line| line.strip_prefix("-N "));
+    for generated in wanted.iter().map(|chain| &*chain.name).chain(listed) {
+        if group.has_chain(generated) && !names.contains(&generated) {
+            names.push(generated);
+        }
+    }
     let mut changes = Vec::new();
-    for &name in group.names {
+    for name in names {
         let chain = wanted.iter().find(|chain| chain.name == name);
         if let Some(chain) = chain
             && (!listing.has_chain(name) || listing.rules(name) != chain.rules)
@@ -179,7 +187,7 @@ pub(crate) fn restore_input(group: &ChainGroup, listing: &Listing, wanted: &[Cha
     for change in changes(group, listing, wanted) {
         match change {
             Change::Write(chain) => {
-                declarations += &declare(chain.name);
+                declarations += &declare(&chain.name);
                 commands.extend(chain.rules.iter().map(|rule| format!("-A {} {rule}\n", chain.name)));
             }
             Change::ReplaceJumps { from, target, wanted } => {
@@ -211,7 +219,7 @@ pub(super) fn differences(group: &ChainGroup, listing: &Listing, installed: &[Ch
         jump.position = Position::Anywhere;
     }
     let describe = |change| match change {
-        Change::Write(chain) if listing.has_chain(chain.name) => format!("chain {} has other rules", chain.name),
+        Change::Write(chain) if listing.has_chain(&chain.name) => format!("chain {} has other rules", chain.name),
         Change::Write(chain) => format!("chain {} is missing", chain.name),
         Change::ReplaceJumps { from, target, .. } => {
             let problem = if listing.jumps(from, target).is_empty() { "is missing" } else { "has changed" };
@@ -233,7 +241,7 @@ mod tests {
 
     fn plan(listed: &[&str], position: Position) -> String {
         let jump = Jump { from: "PREROUTING", matches: String::new(), position };
-        let chain = Chain { name: HANDOFF_CHAIN, rules: vec!["-j RETURN".to_owned()], jumps: vec![jump] };
+        let chain = Chain { name: HANDOFF_CHAIN.into(), rules: vec!["-j RETURN".to_owned()], jumps: vec![jump] };
         restore_input(&HANDOFF_CHAINS, &Listing(listed.concat()), &[chain])
     }
 

@@ -132,7 +132,7 @@ impl InstalledChains {
 fn as_printed(written: &[Chain], listing: &Listing) -> Vec<Chain> {
     let mut chains = written.to_vec();
     for chain in &mut chains {
-        let printed = listing.rules(chain.name);
+        let printed = listing.rules(&chain.name);
         // With another number of rules, the chain has been changed again and must not pass as intact.
         if printed.len() == chain.rules.len() {
             chain.rules = printed.into_iter().map(str::to_owned).collect();

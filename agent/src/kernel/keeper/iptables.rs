@@ -14,6 +14,10 @@ pub(crate) struct IptablesTable {
 }
 
 impl IptablesTable {
+    pub fn is_legacy(self) -> bool {
+        self.is_legacy
+    }
+
     /// Returns the name of the program that manages the table.
     pub fn program(self) -> String {
         let backend = if self.is_legacy { "legacy" } else { "nft" };

@@ -258,7 +258,7 @@ fn rejected_table_leaves_the_installed_one_and_is_no_drift() {
 fn chain() -> [Chain; 1] {
     let position = Position::BeforeForeignRules { chain_prefix: None };
     let jumps = vec![Jump { from: "PREROUTING", matches: String::new(), position }];
-    [Chain { name: HANDOFF_CHAIN, rules: vec!["-d 192.0.2.1 -p tcp --dport 80 -j DROP".to_owned()], jumps }]
+    [Chain { name: HANDOFF_CHAIN.into(), rules: vec!["-d 192.0.2.1 -p tcp --dport 80 -j DROP".to_owned()], jumps }]
 }
 
 #[test]
@@ -327,7 +327,11 @@ fn cleanup_removes_the_whole_catalog_and_nothing_else() {
         TableKeeper::new(&inventory, TableFamily::Ip6, BRIDGES_TABLE).sync(Some(&Table::default())).unwrap();
         for group in catalog::CHAIN_GROUPS {
             let jump = |&from| Jump { from, matches: String::new(), position: Position::Anywhere };
-            let chain = |&name| Chain { name, rules: Vec::new(), jumps: group.built_in.iter().map(jump).collect() };
+            let chain = |&name: &&'static str| Chain {
+                name: name.into(),
+                rules: Vec::new(),
+                jumps: group.built_in.iter().map(jump).collect(),
+            };
             let chains: Vec<Chain> = group.names.iter().map(chain).collect();
             let has_ipv6 = group.families.len() > 1;
             for program in programs.into_iter().filter(|program| has_ipv6 || !program.starts_with("ip6")) {

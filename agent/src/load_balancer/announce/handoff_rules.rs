@@ -182,6 +182,6 @@ impl HandoffRules {
         }
         rules.extend(passing);
         let jump = Jump { from: "PREROUTING", matches: String::new(), position: Position::Anywhere };
-        Some(Chain { name: HANDOFF_CHAIN, rules, jumps: vec![jump] })
+        Some(Chain { name: HANDOFF_CHAIN.into(), rules, jumps: vec![jump] })
     }
 }

@@ -52,6 +52,9 @@ impl<P: Plane> Reconciler<P> {
     /// Programs the kernel and publishes the result. Blocks.
     pub(super) fn apply_update(&mut self, update: PendingUpdate<P>) {
         let started = Instant::now();
+        if let (Some(host), Some(desired)) = (&mut self.host, &self.desired) {
+            host.protect_new_frontends(&desired.facts);
+        }
         let result = match update {
             PendingUpdate::Incremental(ops) => self.execute(ops),
             PendingUpdate::Full => self.full_sync(),

@@ -76,7 +76,7 @@ impl Gate<'_> {
         rules.push(format!("-p tcp -m connmark --mark {ADMITTED_FLOW_MARK:#x}/{ADMITTED_FLOW_MARK:#x} -j DROP"));
         let built_in = self.has_input_hook().then_some("INPUT").into_iter().chain(["POSTROUTING"]);
         let jumps = built_in.map(|from| Jump { from, matches: String::new(), position: Position::Anywhere });
-        Chain { name: CLOSING_CHAIN, rules, jumps: jumps.collect() }
+        Chain { name: CLOSING_CHAIN.into(), rules, jumps: jumps.collect() }
     }
 }
 

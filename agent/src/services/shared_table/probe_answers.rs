@@ -113,5 +113,5 @@ pub(crate) fn iptables_chain(family: Family, bridges: &[String]) -> Chain {
         matches: "-p tcp -m tcp --tcp-flags FIN,SYN,RST,ACK SYN".to_owned(),
         position: Position::First,
     };
-    Chain { name: PROBES_CHAIN, rules, jumps: ["INPUT", "FORWARD", "OUTPUT"].map(jump).into() }
+    Chain { name: PROBES_CHAIN.into(), rules, jumps: ["INPUT", "FORWARD", "OUTPUT"].map(jump).into() }
 }

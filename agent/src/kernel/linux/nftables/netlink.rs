@@ -365,22 +365,23 @@ impl Watch {
         self.wait(|message| is_drift(message, &is_ours))
     }
 
-    /// Like [`Watch::wait_for_drift`], for changes to tables, chains and rules outside Fairlead's table. Chains for
-    /// which `ignores` returns true do not count.
+    /// Like [`Watch::wait_for_drift`], for changes to tables, chains and rules outside Fairlead's table, and to the
+    /// sets of other programs. Chains for which `ignores` returns true do not count.
     ///
     /// # Errors
     /// Receiving from the socket fails.
     pub fn wait_for_foreign_change(&self, ignores: impl Fn(&str) -> bool) -> io::Result<bool> {
         self.wait(|(kind, _, body)| {
             let fields = body.get(NFGENMSG_BYTES..).unwrap_or_default();
-            // NFT_MSG_NEW, GET and DEL of tables, then of chains, then of rules.
+            let table = parse_string(find_attribute(fields, 1));
+            // NFT_MSG_NEW, GET and DEL of tables, then of chains, of rules, and of sets and their elements.
             let chain = match kind.wrapping_sub(SUBSYSTEM << 8) {
                 0..=2 => &[],
                 3..=5 => find_attribute(fields, 3),
                 6..=8 => find_attribute(fields, 2),
+                9..=14 if !crate::kernel::catalog::TABLES.contains(&table.as_str()) => &[],
                 _ => return false,
             };
-            let table = parse_string(find_attribute(fields, 1));
             table != TABLE && table != OUTLIER_TABLE && !ignores(&parse_string(chain))
         })
     }
