@@ -12,6 +12,7 @@ pub(super) enum Obstacle {
     NoLocalEndpoint,
     // The address.
     NodeIsThisHost,
+    NodeIsBehindNat,
     Routed,
     NotAnnounced,
     NotServedOnPort,
@@ -33,6 +34,7 @@ impl fmt::Display for Obstacle {
             Self::NoEndpoints => "the Service has no ready endpoint for this port and family",
             Self::NoLocalEndpoint => "the traffic policy is Local, and the node has no ready endpoint",
             Self::NodeIsThisHost => "the node's address does not lead to another host",
+            Self::NodeIsBehindNat => "the node is behind NAT, so its NodePorts can be tested only from its own site",
             Self::Routed => "a routed address can be tested only from beyond the router",
             Self::NotAnnounced => "the address is not announced yet",
             Self::NotServedOnPort => "the address is not served on this port",

@@ -8,7 +8,8 @@ use crate::packet::Mac;
 use crate::plan::internal::EndpointState;
 use crate::plan::service::{PortPlan, Protocol, plan_ports};
 use crate::plan::{Family, NodeFacts};
-use fairlead_proto::model::{annotations, assignment};
+use crate::pods::network::reports_nat;
+use fairlead_proto::model::{annotations, assignment, pod_network};
 use fairlead_proto::v1::{AddressAssignment, NodeItem, PathKind, PathOutcome, PathResult, ServiceItem, UntestedReason};
 use fairlead_proto::view::{NamespacedName, ServiceView};
 use ipnet::IpNet;
@@ -215,6 +216,9 @@ impl Lister<'_> {
         let is_this_host = ip.is_loopback() || self.vantage.facts.node_ips.contains(&ip);
         let plan = if is_this_host {
             Err(Obstacle::NodeIsThisHost)
+        } else if is_behind_nat(node) {
+            // Even a node in the same subnet may be at another site, where the address is another machine's.
+            Err(Obstacle::NodeIsBehindNat)
         } else {
             self.plan_through_stack(PathKind::NodePort, port, ip)
         };
@@ -360,6 +364,10 @@ impl Lister<'_> {
     }
 }
 
+fn is_behind_nat(node: &NodeItem) -> bool {
+    pod_network::of_item(node).and_then(|network| network.report).is_some_and(|report| reports_nat(&report))
+}
+
 /// Returns `None` for text that is not an address of `family`, and so nothing to probe in that family.
 fn parse_in_family(text: &str, family: Family) -> Option<IpAddr> {
     text.parse().ok().filter(|ip| Family::from_ip(*ip) == family)
@@ -373,6 +381,10 @@ mod tests {
 
     /// Lists the targets that n1 has for a Service with endpoints on n1 and n2, each as its controls or its reason.
     fn describe(item: &ServiceItem, scope: &Scope) -> Vec<String> {
+        describe_at(item, scope, NodeItem::default())
+    }
+
+    fn describe_at(item: &ServiceItem, scope: &Scope, node: NodeItem) -> Vec<String> {
         let node_ips = vec!["192.0.2.1".parse().unwrap()];
         let facts = NodeFacts { node_name: "n1".into(), node_ips, ..NodeFacts::default() };
         let addresses = vec!["192.0.2.1/24".parse().unwrap()];
@@ -381,7 +393,7 @@ mod tests {
         let watched = [watched(200, "n2", 0)].map(|watched| (watched.address, watched)).into();
         let vantage = Vantage { facts: &facts, zone: "", interfaces: &interfaces, watched: &watched };
         let number = &scope.node().unwrap_or("n1")[1..];
-        let node = NodeItem { addresses: vec![format!("192.0.2.{number}")], ..NodeItem::default() };
+        let node = NodeItem { addresses: vec![format!("192.0.2.{number}")], ..node };
         let describe = |target: Target| match target.plan {
             Ok(plan) => format!("{} {:?}", target.key.address, plan.controls),
             Err(reason) => format!("{} {reason}", target.key.address),
@@ -406,6 +418,22 @@ mod tests {
         assert_eq!(describe(&item, &Scope::Peer("n2".into()))[1], "192.0.2.200:80 [10.2.0.1:8080]");
         assert_eq!(describe(&item, &Scope::Takeover("n2".into())), ["192.0.2.200:80 [10.1.0.1:8080]"]);
         assert!(describe(&item, &Scope::Peer("n3".into()))[0].contains("policy is Local"));
+    }
+
+    #[test]
+    fn node_port_behind_nat_is_not_probed() {
+        use fairlead_proto::v1::{NodeNetwork, PodNetworkReport};
+        use prost::Message as _;
+        for (keepalive_seconds, endpoint, is_probed) in [(0, "", true), (25, "", false), (0, "203.0.113.1:7473", false)]
+        {
+            let report = PodNetworkReport { keepalive_seconds, endpoint: endpoint.into(), ..Default::default() };
+            let network = NodeNetwork { report: Some(report), ..NodeNetwork::default() };
+            let pod_cidr = format!("10.2.0.0/24 {}", data_encoding::BASE64.encode(&network.encode_to_vec()));
+            let node = NodeItem { pod_cidr, ..NodeItem::default() };
+            let described = describe_at(&load_balancer(assigned(200, "n2")), &Scope::Peer("n2".into()), node);
+            assert_eq!(described[0].contains("behind NAT"), !is_probed, "{described:?}");
+            assert!(described[1].contains("10.2.0.1:8080"), "an address on this node's segment is still probed");
+        }
     }
 
     #[test]

@@ -35,6 +35,8 @@ pub(crate) use rules::all_tables;
 pub(crate) use rules::sample_tables;
 pub(crate) use task::{Inputs, PodNetwork};
 
+pub(crate) use plan::reports_nat;
+
 use crate::kernel::keeper::Inventory;
 use fairlead_proto::view::NodeView;
 use plan::Intent;

@@ -138,6 +138,11 @@ impl Tunnel {
     }
 }
 
+/// Returns whether a node's agent has `--wireguard-keepalive` or `--wireguard-endpoint`.
+pub(crate) fn reports_nat(report: &PodNetworkReport) -> bool {
+    report.keepalive_seconds > 0 || !report.endpoint.is_empty()
+}
+
 impl Host {
     fn of(member: &NodeNetwork) -> Self {
         let report = member.report.clone().unwrap_or_default();
@@ -167,9 +172,8 @@ impl Host {
         None
     }
 
-    /// Whether its agent has `--wireguard-keepalive` or `--wireguard-endpoint`.
     fn is_behind_nat(&self) -> bool {
-        self.report.keepalive_seconds > 0 || !self.report.endpoint.is_empty()
+        reports_nat(&self.report)
     }
 
     /// Returns where `other` may send WireGuard's packets for this host, best first.

@@ -262,7 +262,21 @@ def health(case):
         case.expect_exit(f"{name}: check exits 1", 1, "check")
         case.n1.shell("nft delete table inet admin")
         expect_healthy(case, f"without {name}")
+    spare_node_behind_nat(pods)
     pods.finish()
+
+
+def spare_node_behind_nat(pods: Pods) -> None:
+    """No other node reaches the NodePorts of a node behind NAT. That is a fault only if its agent does not say so."""
+    case, node_port = pods.case, 31999
+    case.cluster.apply([service_manifest("open", [4], type="NodePort", selector={"app": "web"}, nodePort=node_port)])
+    closed = f"ip daddr {case.n2.ip[4]} tcp dport {node_port} drop"
+    case.lan.shell(f"nft 'table bridge nat {{ chain cross {{ type filter hook forward priority 0; {closed}; }}; }}'")
+    case.eventually("a closed NodePort is a fault", lambda: missing("ServicePathAvailable fails", case.report("check")))
+    case.agents[case.n2].restart("--wireguard-keepalive=25")
+    case.expect_exit("but not behind NAT", 0, "check")
+    case.expect_exit("nor for why", 0, "why", "open")
+    case.lan.shell("nft delete table bridge nat")
 
 
 def missing(text, result):
