@@ -302,7 +302,8 @@ impl Firewall {
                 ));
             }
             let passes = condition.state() == HostConditionState::Ok;
-            confinement::condition(&confined, &inputs).filter(|_| passes).unwrap_or(condition)
+            let warning = confinement::warning(&inputs, &context, &rules.all);
+            warning.or_else(|| confinement::condition(&confined, &inputs)).filter(|_| passes).unwrap_or(condition)
         };
         let condition = self.in_namespace(evaluate).await.map_err(|error| error.to_string())?;
         self.reporter.set_conditions(vec![condition]);

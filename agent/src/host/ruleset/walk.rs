@@ -40,6 +40,8 @@ pub struct Outcome<'a> {
     pub rewrites: BTreeSet<Option<SocketAddr>>,
     /// The rule that stops whatever earlier rules left undecided. `None` if the policy does.
     pub last_drop: Option<DropRule<'a>>,
+    /// The first rule that may stop the packet, or that is not understood.
+    pub first_risk: Option<DropRule<'a>>,
     /// The chains entered through rules that certainly match, in order.
     pub visited: Vec<&'a str>,
 }
@@ -149,12 +151,14 @@ impl<'a> Walk<'a, '_> {
 
     fn act(&mut self, action: &'a Action, position: Position<'a>) -> Flow {
         let mut flow = Flow::default();
+        let rule = |verdict| DropRule { chain: position.chain, number: position.number, verdict };
         match action {
             Action::Accept => self.outcome.may_accept = true,
             Action::Drop(verdict) => {
                 self.outcome.may_drop = true;
+                self.outcome.first_risk.get_or_insert(rule(verdict));
                 if position.certain {
-                    self.outcome.last_drop = Some(DropRule { chain: position.chain, number: position.number, verdict });
+                    self.outcome.last_drop = Some(rule(verdict));
                 }
             }
             Action::Return => flow.returns = true,
@@ -168,7 +172,10 @@ impl<'a> Walk<'a, '_> {
                 self.outcome.may_untrack = true;
                 flow.continues = true;
             }
-            Action::Unknown => self.give_up(),
+            Action::Unknown => {
+                self.outcome.first_risk.get_or_insert(rule("unknown verdict"));
+                self.give_up();
+            }
         }
         flow
     }

@@ -7,7 +7,7 @@ from deploy.harness.network import Subnet
 from deploy.harness.objects import SERVICE_PORT
 from deploy.harness.suite import NO_NFTABLES
 from deploy.test.hosts import node_dns
-from deploy.test.hosts.case import DATABASE_PORT, REMOTE_PORT, only
+from deploy.test.hosts.case import DATABASE_PORT, REMOTE_PORT, HostCase, only
 from deploy.test.hosts.catalog import profile, with_newer_engines
 from deploy.test.hosts.engines import CONTAINER_PORT, Docker, Podman
 from deploy.test.hosts.profiles.containers import SECOND_NETWORK, start_cluster, start_engine
@@ -61,12 +61,23 @@ def confined(case, engine_type):
     case.expect_working("with an exception for the endpoint", others + ways_out(case, job, SECOND_NETWORK))
     case.expect_node_dns("with that exception", job)
 
+    warn_of_uncertain_rule(case, chain, SECOND_NETWORK[8][4])
+
     # IPVS accepts its requests in INPUT before the host's rules.
     if case.mode != "ipvs":
         case.n1.shell(f"iptables -A INPUT -s {job_address} -j DROP")
         case.eventually("the agent has seen it", lambda: missing("ACCEPT-LAST", case.n1.shell("iptables -S INPUT")))
         paths = case.to_cluster_ip(free, case.local) + denied(case.to_cluster_ip(job, case.local))
         case.expect_traffic("a rule in INPUT", only(4, paths))
+
+
+def warn_of_uncertain_rule(case: HostCase, chain: str, address: str) -> None:
+    """The agent cannot evaluate a rate limit, so it must say that node-local DNS gets around the rule."""
+    rule, reason = f"{chain} -s {address} -m limit --limit 1000/second -j DROP", "ConfinementUncertain"
+    case.expect("no rule is in doubt", [line for line in case.report("check").stdout.splitlines() if reason in line])
+    case.n1.shell(f"iptables -I {rule}")
+    case.eventually("check warns of a rule that it cannot judge", lambda: missing(reason, case.report("check")))
+    case.n1.shell(f"iptables -D {rule}")
 
 
 @profile("pods-podman-confined", "a confined pod under Podman", NO_NFTABLES, engine_type=Podman)
