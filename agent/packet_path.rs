@@ -153,7 +153,7 @@ pub(crate) mod marks {
     pub const ADMITTED_FLOW_MARK: u32 = SERVICE_FLOW_MARK | OWN_FLOW_MARK;
     /// The bit of the conntrack mark that says that no further reply of a connection counts.
     pub(crate) const COUNTED_MARK: u32 = 0x0400_0000;
-    /// The bit of the conntrack mark with which an established connection still passes the ingress policies.
+    /// The bit of the conntrack mark with which the ingress policies do not trust a flow for being established.
     pub(crate) const WATCHED_MARK: u32 = 0x0200_0000;
     /// The bit of the conntrack mark that says that one endpoint has refused the connection.
     pub(crate) const FIRST_RETRY_MARK: u32 = 0x0100_0000;

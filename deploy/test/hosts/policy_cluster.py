@@ -5,6 +5,7 @@ n2   units job and log, far on the pod network
 """
 
 import ctypes
+import itertools
 import json
 import socket
 from dataclasses import dataclass, replace
@@ -23,6 +24,9 @@ from deploy.test.hosts.traffic import PROTOCOLS, Flow, flows, send, serve
 NAMESPACES = ("default", "two", "three")
 COMPOSE = Subnet("172.30.0.0/24", "fd00:30::/64")
 FOREIGN_NODE_PORT = "another node's NodePort"
+
+# Neither the kernel nor other flows choose these.
+_fixed_ports = itertools.count(61000)
 
 
 class User:
@@ -80,6 +84,11 @@ def app(name, namespace=None):
 
 def blocked(paths):
     return [replace(flow, servers=frozenset()) for flow in paths]
+
+
+def with_fixed_port(flow: Flow) -> Flow:
+    """Each request of the result has the same source port, and so meets the conntrack entry of the one before."""
+    return replace(flow, source_port=next(_fixed_ports))
 
 
 class PolicyCluster:

@@ -38,6 +38,7 @@ class Flow:
     source: str | None = None
     mark: int = 0
     hop_limit: int = 0
+    source_port: int = 0
 
     def __str__(self):
         return f"{self.name} ({self.protocol} {with_port(self.address, self.port)})"
@@ -135,7 +136,7 @@ def client_socket(flow):
         client.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, flow.hop_limit)
     elif flow.hop_limit:
         client.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_UNICAST_HOPS, flow.hop_limit)
-    client.bind((flow.source or "", next(_source_ports)))
+    client.bind((flow.source or "", flow.source_port or next(_source_ports)))
     return client
 
 

@@ -79,6 +79,9 @@ pub(crate) const RETRIES_VERSION: u32 = 22;
 /// The machine version from which host reports list the workloads that do not run.
 const INACTIVE_WORKLOADS_VERSION: u32 = 22;
 
+/// The machine version from which host reports say whether a node stamps the UDP flows that are older than their policy.
+const OLDER_FLOWS_VERSION: u32 = 22;
+
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
 /// [`MACHINE_VERSION`] and adding a case to `version_of_fields`. An annotation has its version in the table of annotations.
 #[must_use]
@@ -100,6 +103,7 @@ fn version_of_fields(command: &command::Kind) -> u32 {
         command::Kind::ReportHost(host) if host.report.iter().any(|report| report.inactive_workloads.is_some()) => {
             INACTIVE_WORKLOADS_VERSION
         }
+        command::Kind::ReportHost(host) if host.report.as_ref().is_some_and(stamps_older_flows) => OLDER_FLOWS_VERSION,
         command if uses_fallbacks(command) => FALLBACKS_VERSION,
         command::Kind::ReportHost(host) if host.report.as_ref().is_some_and(has_stamp_fields) => FALLBACKS_VERSION,
         command::Kind::Put(put) if put.object.as_deref().is_some_and(uses_priorities) => PRIORITIES_VERSION,
@@ -209,7 +213,15 @@ pub fn withhold_newer_fields(report: &mut HostReport, version: u32) -> bool {
         policy.stamps = false;
         policy.temporary_addresses.clear();
     }
-    is_withheld || had_pod_network || had_policy || had_fallbacks || had_stamps || had_workloads
+    let had_older_flows = version < OLDER_FLOWS_VERSION && stamps_older_flows(report);
+    if let Some(policy) = report.policy.as_mut().filter(|_| had_older_flows) {
+        policy.stamps_older_flows = false;
+    }
+    is_withheld || had_pod_network || had_policy || had_fallbacks || had_stamps || had_older_flows || had_workloads
+}
+
+fn stamps_older_flows(report: &HostReport) -> bool {
+    report.policy.as_ref().is_some_and(|policy| policy.stamps_older_flows)
 }
 
 fn has_stamp_fields(report: &HostReport) -> bool {

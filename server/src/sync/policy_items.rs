@@ -111,6 +111,7 @@ fn node_entries(name: String, node: &Node) -> Vec<Entry> {
         in_pod_network: pod_network::of_node(node).is_some_and(|network| !network.cidrs.is_empty()),
         active: report.active,
         stamps: report.stamps,
+        stamps_older_flows: report.stamps_older_flows,
         temporary_addresses: report.temporary_addresses,
     }));
     entries

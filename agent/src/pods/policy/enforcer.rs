@@ -8,11 +8,13 @@ use super::compiler::{Change, Compiler};
 use super::denials::{self, Attempt, DenialSet, History, direction_name};
 use super::fixed_chains::{self, Layout};
 use super::guard::Attachment;
+use super::lost_stamps::{self, Dropped, Evidence, LostStamps};
 use super::render;
 use super::saved::Settings;
 use crate::kernel::KernelError;
 use crate::kernel::catalog::POLICY_TABLE;
 use crate::kernel::keeper::{Inventory, Status, Table, TableFamily, TableKeeper, table_exists};
+use crate::kernel::linux::wire::parse_address;
 use crate::kernel::linux::{ConntrackSocket, may_rewrite_headers, sysctl};
 use crate::plan::Family;
 use fairlead_proto::model::policy::{Direction, Policy};
@@ -59,6 +61,7 @@ struct PolicyTable {
     layout: Option<Layout>,
     /// The packets of each counter at the last reading.
     counted: BTreeMap<Attempt, u64>,
+    lost_stamps: LostStamps,
 }
 
 impl Enforcer {
@@ -69,6 +72,7 @@ impl Enforcer {
             keeper: TableKeeper::new(inventory, family, POLICY_TABLE),
             layout: None,
             counted: BTreeMap::new(),
+            lost_stamps: LostStamps::default(),
         };
         Self {
             host: table(TableFamily::Inet),
@@ -238,7 +242,7 @@ impl Enforcer {
         }
     }
 
-    /// An established UDP flow would otherwise carry the rights of an address's former owner over to the new one.
+    /// Replies are not judged, so an address's new owner could otherwise answer the former one's UDP flows, or get their answers.
     fn end_inherited_flows(&mut self) {
         let mut reused = std::mem::take(&mut self.reused);
         reused.retain(|address| {
@@ -319,6 +323,25 @@ impl Enforcer {
         }
         self.history.trim(now);
     }
+
+    /// Returns the nodes whose connections were dropped in the last minute for lack of a stamp.
+    pub fn read_lost_stamps(&mut self) -> Vec<String> {
+        let PolicyTable { compiler, keeper, lost_stamps, .. } = &mut self.host;
+        let now = Instant::now();
+        let last_update = |remaining| now.checked_sub(denials::TIMEOUT.saturating_sub(remaining)).unwrap_or(now);
+        let mut evidence = Evidence::default();
+        for family in Family::ALL {
+            // Without a table nothing is dropped. One that cannot be read is repaired.
+            let _ = keeper.visit_counters(&lost_stamps::drops_set(family), |element| {
+                evidence.drops.extend(Dropped::parse(element.key, last_update(element.remaining_lifetime)));
+            });
+            let _ = keeper.visit_counters(&lost_stamps::arrivals_set(family), |element| {
+                let at = last_update(element.remaining_lifetime);
+                evidence.arrivals.extend(parse_address(element.key).map(|address| (address, at)));
+            });
+        }
+        lost_stamps.senders(&evidence, compiler.model(), &compiler.ruleset)
+    }
 }
 
 pub(super) fn denial_counter(set: DenialSet) -> metrics::Counter {
@@ -341,6 +364,7 @@ struct Reading {
 impl PolicyTable {
     fn sync(&mut self, layout: Option<Layout>, fixed: fn(&Layout) -> Table) -> Result<(), KernelError> {
         let changes = self.compiler.compile();
+        self.lost_stamps.note_changes(&changes, Instant::now());
         let installed = self.layout.take();
         let Some(layout) = layout else {
             return if self.keeper.status() == Status::Absent { Ok(()) } else { self.keeper.sync(None) };
@@ -357,6 +381,7 @@ impl PolicyTable {
     }
 
     fn read_denials(&mut self, now: Instant) -> Reading {
+        self.lost_stamps.trim(now);
         let mut reading = Reading::default();
         if self.layout.is_none() {
             return reading;

@@ -5,7 +5,7 @@
 
 use super::denials::DenialSet;
 use super::render::INTERFACE_FLAG;
-use super::stamps;
+use super::{lost_stamps, stamps};
 use crate::kernel::keeper::{Set, Table, TableChain, match_family};
 use crate::kernel::snapshot::PROBE_PORT;
 use crate::packet_path::marks::WATCHED_MARK;
@@ -51,6 +51,12 @@ pub(super) const PORT: &str = "meta l4proto . th dport";
 const ORIGINAL_PORT: &str = "meta l4proto . ct original proto-dst";
 /// Such a segment opens no connection. It may belong to one that conntrack has forgotten, or never tracks.
 pub(super) const IS_LATER_SEGMENT: &str = "tcp flags & (syn | ack) != syn";
+/// The same for SCTP, whose first packet has no verification tag.
+pub(super) const IS_IN_ASSOCIATION: &str = "sctp vtag != 0";
+/// The first four bytes of WireGuard's data messages.
+const WIREGUARD_DATA: u32 = 0x0400_0000;
+/// The port from which IPsec sends through NAT.
+const IPSEC_PORT: u16 = 4500;
 
 /// What the fixed chains depend on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -86,13 +92,13 @@ pub(super) fn host_table(layout: &Layout) -> Table {
         let sees_containers = hook != "output";
         let has_egress = (sees_users && layout.restricts_users) || (sees_containers && layout.restricts_addresses);
         for (direction, stage) in enforcement.directions(has_egress) {
-            let mut rules = match direction {
-                "egress" => vec!["ct state established,related accept".to_owned()],
-                _ => vec![
-                    format!("ct state established,related ct mark & {WATCHED_MARK:#x} == 0 accept"),
-                    "ct direction reply accept".to_owned(),
-                ],
+            // This is the only rule that an open TCP connection pays for.
+            let is_open = match direction {
+                "egress" => IS_LATER_SEGMENT.to_owned(),
+                _ => format!("{IS_LATER_SEGMENT} ct state established {}", is_unwatched()),
             };
+            let mut rules =
+                vec![format!("{is_open} accept"), format!("ct state established,related jump tracked-{direction}")];
             if hook == arrival.hook {
                 // It was judged on its way out, where its user was known.
                 rules.push("iif \"lo\" accept".to_owned());
@@ -102,6 +108,7 @@ pub(super) fn host_table(layout: &Layout) -> Table {
             chains.push(TableChain::base(&name, stage, hook, rules));
         }
     }
+    chains.extend(tracked_chains());
     let check = [stamps::select_marked(), look_up_host_destination("ingress")].concat();
     chains.push(TableChain::regular("check-ingress", check));
 
@@ -122,8 +129,39 @@ pub(super) fn host_table(layout: &Layout) -> Table {
     chains.extend(shared_chains(egress, exemptions));
     let mut table = Table { sets: DenialSet::all().map(DenialSet::declare).collect(), chains };
     stamps::add_to(&mut table, layout);
+    lost_stamps::add_to(&mut table);
     denied::add_to(&mut table);
     table
+}
+
+pub(super) fn is_unwatched() -> String {
+    format!("ct mark & {WATCHED_MARK:#x} == 0")
+}
+
+/// Returns the chains that accept packets of known flows without a judgement.
+///
+/// They never do so for a client's SYN or datagram. A conntrack entry outlives its socket, and the next socket with that
+/// address and port may be another user's or another container's.
+fn tracked_chains() -> [TableChain; 2] {
+    let common = [
+        "ct direction reply accept".to_owned(),
+        format!("meta l4proto != {POLICY_PROTOCOLS} accept"),
+        // A conntrack helper has announced it, as for FTP's data.
+        "ct status expected accept".to_owned(),
+        // The pod network's tunnel carries open TCP connections.
+        format!("udp sport {WIREGUARD_PORT} udp dport {WIREGUARD_PORT} accept"),
+    ];
+    let ingress = [format!("{IS_IN_ASSOCIATION} {} accept", is_unwatched())];
+    let egress = [
+        format!("{IS_IN_ASSOCIATION} accept"),
+        // The packets of the host's own tunnels still belong to the socket whose data they carry, which was judged.
+        format!("meta l4proto udp @th,64,32 {WIREGUARD_DATA:#x} accept"),
+        format!("udp sport {IPSEC_PORT} accept"),
+    ];
+    [
+        TableChain::regular("tracked-ingress", [&common[..], &ingress].concat()),
+        TableChain::regular("tracked-egress", [&common[..], &egress].concat()),
+    ]
 }
 
 /// `nft` needs the match of the protocol to know the type of conntrack's port.
@@ -190,6 +228,7 @@ fn denial_chain(direction: Direction, is_audited: bool) -> TableChain {
     let mut rules = Vec::from_iter((direction == Direction::Ingress).then(|| format!("jump before-{name}")));
     rules.push("jump exempt".to_owned());
     rules.extend((!is_audited).then(|| format!("jump {}", denied::CHAIN)));
+    rules.extend((!is_audited && direction == Direction::Ingress).then(|| format!("jump {}", lost_stamps::CHAIN)));
     let sets = DenialSet::all().filter(|set| set.direction == direction && set.is_audited == is_audited);
     rules.extend(sets.map(|set| format!("{} {verdict}", set.update())));
     // A full set ends the rules above before their verdict.
@@ -203,20 +242,26 @@ pub(super) fn bridge_table(layout: &Layout) -> Table {
     let mut sets: Vec<Set> = DenialSet::all().map(DenialSet::declare).collect();
     let mut chains = vec![guard_chain(Direction::Egress), guard_chain(Direction::Ingress)];
 
-    // A bridge has no connection tracking, so the table remembers the UDP and SCTP flows that have passed.
-    let flow = |ip: &str| format!("{ip} saddr . th sport . {ip} daddr . th dport");
-    let reply = |ip: &str| format!("{ip} daddr . th dport . {ip} saddr . th sport");
+    // A bridge has no connection tracking, so the table remembers the UDP and SCTP flows that have passed, to admit their
+    // replies. A container that inherits an address has another bridge port, and so inherits no flow.
+    let sender = |ip: &str| format!("iif | {INTERFACE_FLAG} . {ip} saddr . th sport");
+    let receiver = |ip: &str| format!("oif | {INTERFACE_FLAG} . {ip} daddr . th dport");
+    let flow = |ip: &str| format!("{} . {}", sender(ip), receiver(ip));
+    let reply = |ip: &str| format!("{} . {}", receiver(ip), sender(ip));
     let mut exemptions =
         Vec::from(["ip frag-off & 0x1fff != 0 accept", "frag frag-off != 0 accept"].map(str::to_owned));
     let mut remember = vec!["meta l4proto != { udp, sctp } accept".to_owned()];
     for &family in &layout.bridged_families {
         let (ip, address) = (family_name(family), address_type(family));
-        let key = format!("type {address} . inet_service . {address} . inet_service;");
+        let end = format!("iface_index . {address} . inet_service");
+        let key = format!("type {end} . {end};");
         sets.push(Set::dynamic(
             &format!("{ip}-flows"),
             &format!("{key} size 65535; flags dynamic,timeout; timeout 2m;"),
         ));
-        exemptions.extend([flow(ip), reply(ip)].map(|key| format!("meta l4proto != tcp {key} @{ip}-flows accept")));
+        exemptions.push(format!("meta l4proto != tcp {} @{ip}-flows accept", reply(ip)));
+        exemptions.push(format!("{IS_IN_ASSOCIATION} {} @{ip}-flows accept", flow(ip)));
+        remember.push(format!("{0} @{ip}-flows update @{ip}-flows {{ {0} }} accept", reply(ip)));
         for side in ["saddr", "daddr"] {
             remember.push(format!("{ip} {side} @local-{ip}-addresses update @{ip}-flows {{ {} }} accept", flow(ip)));
         }
@@ -233,7 +278,7 @@ pub(super) fn bridge_table(layout: &Layout) -> Table {
     }
     chains.push(TableChain::regular("check-ingress", look_up_destination("ingress")));
     // Traffic within a bridge involves neither another node nor a Service.
-    for name in ["before-audit-ingress", "before-deny-ingress", denied::CHAIN] {
+    for name in ["before-audit-ingress", "before-deny-ingress", denied::CHAIN, lost_stamps::CHAIN] {
         chains.push(TableChain::regular(name, Vec::new()));
     }
     chains.extend(shared_chains(look_up_destination("egress"), exemptions));

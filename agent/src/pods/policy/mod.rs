@@ -8,7 +8,8 @@
 //!
 //! Invariants:
 //! - A connection is judged on the first node that it passes, for both its client and its destination.
-//! - A pod's own node accepts that judgement only with the evidence of `stamps`.
+//! - Every SYN and every datagram of a client is judged, even if conntrack knows its flow.
+//! - A pod's own node accepts that judgement only with the evidence of `stamps`. `lost_stamps` reports its absence.
 //! - A host's port is filtered only if that host's own agent has registered it for a pod.
 //! - Without a policy there is no rule.
 
@@ -21,6 +22,7 @@ mod enforcer;
 mod fixed_chains;
 mod guard;
 mod local_pods;
+mod lost_stamps;
 mod observer;
 mod render;
 mod saved;

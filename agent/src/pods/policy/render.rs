@@ -34,11 +34,12 @@ const DESTINATIONS: &[KeyType] = &[KeyType::Addresses, KeyType::Ports, KeyType::
 const CLIENTS: &[KeyType] = &[KeyType::Users, KeyType::Addresses];
 
 /// The sets of each role. One is named like `ingress-ip6-ports`.
-const SETS: [(Role, &[KeyType]); 13] = [
+const SETS: [(Role, &[KeyType]); 14] = [
     (Role::Ingress, DESTINATIONS),
     (Role::Judged, &[KeyType::Addresses, KeyType::Ports]),
     (Role::Peer, &[KeyType::Addresses, KeyType::Networks]),
     (Role::Unstamped, &[KeyType::Addresses, KeyType::Networks]),
+    (Role::Restamped, &[KeyType::Addresses, KeyType::Networks]),
     (Role::Restricted, CLIENTS),
     (Role::Audited, CLIENTS),
     (Role::Egress, DESTINATIONS),

@@ -5,7 +5,10 @@
 //! Invariant: any process can choose its hop limit. A node with rules therefore takes both marks off what does not deserve
 //! them. A node without rules cannot, so a stamp counts only from some nodes, and a probe carries no data.
 
-use super::fixed_chains::{IS_LATER_SEGMENT, Layout, POLICY_PROTOCOLS, PORT, original_port, per_family};
+use super::fixed_chains::{
+    IS_IN_ASSOCIATION, IS_LATER_SEGMENT, Layout, POLICY_PROTOCOLS, PORT, is_unwatched, original_port, per_family,
+};
+use super::lost_stamps;
 use crate::kernel::keeper::{Set, Table, TableChain};
 use crate::packet_path::headers::{CAUGHT_PROBE_SEQUENCE, MAX_HOPS, PROBE_HOP_LIMIT, PROBE_WINDOW, STAMP_HOP_LIMIT};
 use crate::packet_path::marks::WATCHED_MARK;
@@ -33,13 +36,17 @@ fn connection(ip: &str) -> String {
     format!("{ip} saddr . tcp sport . {ip} daddr . tcp dport")
 }
 
+fn route(ip: &str) -> String {
+    format!("{ip} saddr . {ip} daddr . udp dport")
+}
+
 fn watch() -> String {
     format!("ct mark set ct mark | {WATCHED_MARK:#x}")
 }
 
-/// Returns the rules that lead the packets of a role's clients to the chain `from-peer`.
-fn accept_judgement_of(role: &str) -> Vec<String> {
-    let rules = |keys| per_family(|ip| format!("{ip} saddr @{role}-{ip}-{keys} jump from-peer"));
+/// Returns the rules that lead the packets of a role's clients to a chain.
+pub(super) fn jump_for(role: &str, chain: &str) -> Vec<String> {
+    let rules = |keys| per_family(|ip| format!("{ip} saddr @{role}-{ip}-{keys} jump {chain}"));
     [rules("networks"), rules("addresses")].concat()
 }
 
@@ -57,10 +64,18 @@ pub(super) fn add_to(table: &mut Table, layout: &Layout) {
         // An element outlasts the half-open connection, and its SYN cookie.
         let declaration = format!("{key} size 65536; flags dynamic,timeout; timeout 3m; gc-interval 15s;");
         table.sets.push(Set::dynamic(&format!("{}-probes", family_name(family)), &declaration));
+        // An element outlasts the idle UDP flows from before it.
+        let key = format!("type {address} . {address} . inet_service;");
+        let declaration = format!("{key} size 65536; flags dynamic,timeout; timeout 3m; gc-interval 15s;");
+        table.sets.push(Set::dynamic(&format!("{}-informed", family_name(family)), &declaration));
     }
     table.chains.extend([
         TableChain::regular("marked", marked(layout)),
-        TableChain::regular("stamped", accept_judgement_of("peer")),
+        TableChain::regular("stamped", jump_for("peer", "stamped-by-peer")),
+        TableChain::regular("stamped-by-peer", stamped_by_peer()),
+        TableChain::regular("stamped-datagram", stamped_datagram()),
+        TableChain::regular("informed", per_family(|ip| format!("update @{ip}-informed {{ {} }}", route(ip)))),
+        TableChain::regular("older-flow", older_flow()),
         TableChain::regular("from-peer", from_peer()),
         TableChain::regular("stamp", if layout.may_rewrite_headers { stamp() } else { Vec::new() }),
         TableChain::regular("before-audit-ingress", before_denial(layout, true)),
@@ -82,6 +97,28 @@ fn marked(layout: &Layout) -> Vec<String> {
     rules
 }
 
+fn stamped_by_peer() -> Vec<String> {
+    let mut rules = vec!["meta l4proto udp jump stamped-datagram".to_owned()];
+    rules.extend(lost_stamps::note_arrival());
+    rules.push("goto from-peer".to_owned());
+    rules
+}
+
+/// From now on the flow needs its stamp. The other node may lose its rules, and give the port to a denied client.
+fn stamped_datagram() -> Vec<String> {
+    // Its node is informed of the policy, so its other flows to that destination need stamps too, if it can set them.
+    [vec![watch()], jump_for("restamped", "informed")].concat()
+}
+
+/// Returns the rules for a UDP flow that has never had a stamp. It is older than the policy, and passes until the client's
+/// node has shown that it knows the policy.
+fn older_flow() -> Vec<String> {
+    // The mark lasts while a denied client keeps the flow alive, which the element does not.
+    let mut rules = per_family(|ip| format!("{} @{ip}-informed {} return", route(ip), watch()));
+    rules.extend(jump_for("peer", "from-peer"));
+    rules
+}
+
 /// The other node has judged the destination that it saw. That says nothing about what is behind a NodePort.
 fn from_peer() -> Vec<String> {
     let mut rules = per_family(|ip| format!("ct original {ip} daddr vmap @judged-{ip}-addresses"));
@@ -92,8 +129,8 @@ fn from_peer() -> Vec<String> {
 }
 
 fn stamp() -> Vec<String> {
-    // The other node may forget a flow, as at a reboot. Any later datagram is then the first one there.
-    let mut rules = vec![format!("meta l4proto != tcp meta l4proto {{ udp, sctp }} {}", watch())];
+    // The other node may forget an association, as at a reboot. Any later packet is then the first one there.
+    let mut rules = vec![format!("meta l4proto sctp {}", watch())];
     rules.extend(per_family(|ip| {
         let is_no_probe = format!("{} != {}", hop_limit(ip), on_arrival(PROBE_HOP_LIMIT));
         format!("{is_no_probe} meta l4proto {POLICY_PROTOCOLS} {} set {STAMP_HOP_LIMIT} return", hop_limit(ip))
@@ -107,8 +144,9 @@ fn before_denial(layout: &Layout, is_audited: bool) -> Vec<String> {
     if layout.may_rewrite_headers {
         rules.extend(per_family(|ip| format!("{0} {STAMP_HOP_LIMIT} {0} set {USUAL_HOP_LIMIT}", hop_limit(ip))));
     }
-    rules.push("meta l4proto != tcp ct state established accept".to_owned());
-    rules.extend(accept_judgement_of(if is_audited { "peer" } else { "unstamped" }));
+    rules.push(format!("{IS_IN_ASSOCIATION} ct state established accept"));
+    rules.push(format!("meta l4proto udp ct state established {} jump older-flow", is_unwatched()));
+    rules.extend(jump_for(if is_audited { "peer" } else { "unstamped" }, "from-peer"));
     if !is_audited {
         let is_more_than_probe = format!("{IS_LATER_SEGMENT} tcp flags & rst == 0");
         rules.extend(per_family(|ip| format!("{is_more_than_probe} {} @{ip}-probes drop", connection(ip))));

@@ -115,7 +115,8 @@ impl Task {
                 () = sleep_until(active.check_at.into()) => {}
                 Some((query, reply)) = self.queries.recv() => {
                     active.enforcer.read_denials();
-                    drop(reply.send(active.enforcer.history.report(&query, Instant::now())));
+                    let report = active.enforcer.history.report(&query, Instant::now());
+                    drop(reply.send(DenialReport { stamps_lost_from: active.enforcer.read_lost_stamps(), ..report }));
                 }
             }
         }
@@ -195,7 +196,9 @@ impl Task {
             None => String::new(),
         };
         let is_active = active.observer.is_complete && (self.last_error.get().is_none() || active.enforcer.has_rules());
-        let status = PolicyReport { active: is_active, stamps: may_rewrite_headers(), problem, ..Default::default() };
+        let stamps = may_rewrite_headers();
+        let status =
+            PolicyReport { active: is_active, stamps, stamps_older_flows: stamps, problem, ..Default::default() };
         if active.reported.replace(status.clone()).as_ref() == Some(&status) && !may_have_other_pods {
             return;
         }

@@ -1,10 +1,13 @@
 //! The findings about NetworkPolicies: whether they hold, and what they mean for one client. Pure.
 
 use super::check::topic;
-use super::findings::Finding;
+use super::findings::{Finding, Level};
+use super::why::{Diagnosis, ServiceFacts};
 use crate::client::plural::{counted, counted_as};
 use crate::client::policy::denial_cells;
-use fairlead_proto::v1::{DenialReport, ExplainPolicyResponse, PolicyDecision, PolicyMode, PolicyStatus};
+use fairlead_proto::v1::{
+    DenialReport, ExplainPolicyResponse, PolicyDecision, PolicyMode, PolicyNodeStatus, PolicyStatus,
+};
 use std::collections::BTreeMap;
 
 /// Maximum number of targets or callers that one finding names.
@@ -22,6 +25,7 @@ pub fn evaluate_status(status: &PolicyStatus) -> Vec<Finding> {
         let breaks_isolation = node.live && expects_isolation(status);
         findings.push(if breaks_isolation { Finding::wrong(text, hint) } else { Finding::warn(text, hint) });
     }
+    findings.extend(status.nodes.iter().filter_map(evaluate_lost_stamps));
     match status.mode() {
         PolicyMode::Off if count == 0 => {}
         PolicyMode::Off => findings.push(Finding::note(format!(
@@ -71,6 +75,36 @@ fn evaluate_stamps(status: &PolicyStatus) -> Option<Finding> {
     );
     let hint = "upgrade their agents and all servers; an agent in an unprivileged container may never be able to";
     (expects_isolation(status) && !nodes.is_empty()).then(|| Finding::warn(text, hint))
+}
+
+/// Warns if a node drops other nodes' connections because the network has changed their hop limit.
+fn evaluate_lost_stamps(node: &PolicyNodeStatus) -> Option<Finding> {
+    let text = format!(
+        "node {} drops even allowed connections from {}, because they arrive without the stamp of the NetworkPolicies",
+        node.name,
+        join_some(&node.stamps_lost_from)
+    );
+    let cause =
+        "the stamp is the TTL (hop limit), so it is lost over more than 16 routers, or where the TTL is rewritten";
+    let hint = "use the pod network or a VPN between the nodes, or run `fairlead policy mode audit`";
+    (!node.stamps_lost_from.is_empty()).then(|| Finding::warn(text, hint).with_details(vec![cause.to_owned()]))
+}
+
+/// Adds the stamps that are lost on the way to a Service's endpoints to its diagnosis.
+pub fn add_lost_stamps(diagnosis: &mut Diagnosis, facts: &ServiceFacts, status: &PolicyStatus) {
+    let endpoints = || facts.endpoints.iter().flat_map(|record| &record.endpoints);
+    let hosts = || status.nodes.iter().filter(|node| endpoints().any(|endpoint| endpoint.node_name == node.name));
+    let findings = hosts().filter_map(evaluate_lost_stamps);
+    let cut_off = facts.paths.as_ref().map(|paths| paths.cut_off_from_endpoints(&facts.path())).unwrap_or_default();
+    let loses_stamps = |sender: &&String| hosts().any(|host| host.stamps_lost_from.contains(sender));
+    if cut_off.is_empty() || !cut_off.iter().all(loses_stamps) {
+        diagnosis.findings.extend(findings);
+        return;
+    }
+    // The test connections are recognized by their hop limit too, so their failure says nothing about the endpoints.
+    diagnosis.findings.retain(|finding| finding.level != Level::Wrong || finding.topic != topic::ENDPOINTS);
+    diagnosis.findings.extend(findings.map(|finding| Finding { level: Level::Wrong, ..finding }));
+    "fairlead policy status".clone_into(&mut diagnosis.next_command);
 }
 
 /// Names the selectors of a namespace's policies that match no pod. They may be meant for another Service.
@@ -159,8 +193,6 @@ fn join_some(names: &[String]) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::diagnosis::findings::Level;
-    use fairlead_proto::v1::PolicyNodeStatus;
 
     #[test]
     fn absent_agent_does_not_count_as_enforcing() {
@@ -174,10 +206,20 @@ mod tests {
     }
 
     #[test]
+    fn lost_stamps_replace_the_all_clear() {
+        let node = PolicyNodeStatus { name: "n1".into(), stamps_lost_from: vec!["n2".into()], ..Default::default() };
+        let status =
+            PolicyStatus { mode: PolicyMode::Enforce.into(), policies: 1, nodes: vec![node], ..Default::default() };
+        let findings = evaluate_status(&status);
+        assert_eq!(Vec::from_iter(findings.iter().map(|finding| finding.level)), [Level::Warn]);
+        assert!(findings[0].text.starts_with("node n1 drops even allowed connections from n2"));
+    }
+
+    #[test]
     fn node_without_rules_fails_only_where_isolation_is_expected() {
         let levels = |mode: PolicyMode, policies, problem: &str| {
             let nodes =
-                vec![PolicyNodeStatus { name: "n1".into(), live: true, problem: problem.into(), unstamped: false }];
+                vec![PolicyNodeStatus { name: "n1".into(), live: true, problem: problem.into(), ..Default::default() }];
             let status = PolicyStatus { mode: mode.into(), policies, nodes, ..PolicyStatus::default() };
             evaluate_status(&status).iter().map(|finding| finding.level).collect::<Vec<_>>()
         };

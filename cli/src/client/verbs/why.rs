@@ -62,11 +62,7 @@ pub async fn run(global: &GlobalOptions, args: &WhyArgs) -> Result<(), Failure> 
     } else {
         let session = global.session()?;
         let (facts, mut diagnosis) = diagnose(&session, named(&session.namespace)).await?;
-        let findings = examine_policies(&session, &facts, args.from.as_deref()).await?;
-        if any_wrong(findings.iter()) && !any_wrong(diagnosis.findings.iter()) {
-            diagnosis.next_command = format!("fairlead get networkpolicies -n {}", facts.namespace);
-        }
-        diagnosis.findings.extend(findings);
+        examine_policies(&session, &facts, args.from.as_deref(), &mut diagnosis).await?;
         (facts, diagnosis)
     };
     print(&args.output.render_with(|| render_text(&facts, &diagnosis), || to_json(&facts, &diagnosis))?)?;
@@ -91,16 +87,24 @@ async fn diagnose(session: &Session, mut facts: ServiceFacts) -> Result<(Service
     Ok((facts, diagnosis))
 }
 
+/// Adds what the NetworkPolicies mean for the Service.
 async fn examine_policies(
     session: &Session,
     facts: &ServiceFacts,
     client: Option<&str>,
-) -> Result<Vec<Finding>, Failure> {
+    diagnosis: &mut Diagnosis,
+) -> Result<(), Failure> {
     if facts.endpoints.is_none() {
-        return Ok(Vec::new());
+        return Ok(());
     }
-    let (findings, status) = tokio::join!(examine_access(session, facts, client), session.servers.policy_status());
-    Ok([findings?, policy::evaluate_selectors(&status.unwrap_or_default(), &facts.namespace)].concat())
+    let (access, status) = tokio::join!(examine_access(session, facts, client), session.servers.policy_status());
+    let (access, status) = (access?, status.unwrap_or_default());
+    if any_wrong(access.iter()) && !any_wrong(diagnosis.findings.iter()) {
+        diagnosis.next_command = format!("fairlead get networkpolicies -n {}", facts.namespace);
+    }
+    diagnosis.findings.extend([access, policy::evaluate_selectors(&status, &facts.namespace)].concat());
+    policy::add_lost_stamps(diagnosis, facts, &status);
+    Ok(())
 }
 
 /// Says whether `client` may reach the endpoints or, without a client, whose connections were dropped lately.

@@ -26,9 +26,10 @@ def bugs(case):
     cluster = PolicyCluster(case, Docker, "--transport=vxlan")
     attempts = cluster.working_attempts()
     before = cluster.disturbances()
-    held = [connect(flow) for flow in cluster.direct("job", "db") + cluster.direct("far", "web")]
+    paths = cluster.direct("job", "db") + cluster.direct("far", "web")
+    held = [connect(flow) for flow in paths if flow.protocol == "TCP"]
     expect_answers(case, "before any policy", held)
-    with in_use(case, "established connections survive a policy that denies them", held):
+    with in_use(case, "open TCP connections survive a policy that denies them", held):
         cluster.cli("policy", "mode", "enforce")
         deny_all_spares_the_essentials(cluster, attempts)
     cluster.expect_undisturbed(before)
@@ -50,7 +51,7 @@ def expect_answers(case, name, connections):
 
 @contextlib.contextmanager
 def in_use(case, name, connections):
-    """Expects answers throughout the block. Conntrack would forget a UDP flow that is idle for 30 s."""
+    """Expects answers throughout the block."""
     is_done = threading.Event()
 
     def keep_talking():

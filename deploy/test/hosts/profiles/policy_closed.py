@@ -1,7 +1,10 @@
 """Policies hold against forged packets and changed rules, follow addresses, and show what they deny."""
 
+import contextlib
 import json
 import re
+import socket
+import struct
 from dataclasses import replace
 from functools import partial
 
@@ -10,14 +13,24 @@ from deploy.harness.downloads import released_prefix
 from deploy.harness.objects import SERVICE_PORT, policy_manifest, save_workload, workloads_directory
 from deploy.harness.sandbox import BINARY
 from deploy.harness.suite import NO_NFTABLES, Download
-from deploy.test.hosts.case import LAN
+from deploy.test.hosts.case import LAN, HostCase
 from deploy.test.hosts.catalog import PROFILES, profile
-from deploy.test.hosts.policy_cluster import PolicyCluster, app, blocked
+from deploy.test.hosts.policy_cluster import (
+    FOREIGN_NODE_PORT,
+    Attempt,
+    PolicyCluster,
+    User,
+    app,
+    blocked,
+    with_fixed_port,
+)
+from deploy.test.hosts.profiles.policy_bugs import expect_answers
 from deploy.test.hosts.profiles.policy_operations import ONLY_JOB, lacks
-from deploy.test.hosts.traffic import PROTOCOLS, connect, flows, serve
+from deploy.test.hosts.traffic import PROTOCOLS, Flow, client_socket, connect, flows, listen, send, serve
 
 PREVIOUS_RELEASE = "0.4.0"
 MAX_RANGES = 50_000
+STRANGER = 9000
 
 
 def forged(paths):
@@ -130,6 +143,93 @@ def undo_changed_rules(cluster):
         "nor unused iptables chains", lambda: re.findall(".*HANDOFF.*", case.n1.run("iptables-nft-save").stdout)
     )
     cluster.cli("policy", "mode", "enforce")
+
+
+@profile("policy-flows", "inherited ports, flows older than their policy, and lost stamps", excluded=NO_NFTABLES)
+def known_flows(case: HostCase) -> None:
+    cluster = PolicyCluster(case, None)
+    attempts = [a for a in cluster.working_attempts() if a.flow.protocol == "UDP" and a.way != FOREIGN_NODE_PORT]
+    cluster.cli("policy", "mode", "enforce")
+    inherit_udp_ports(cluster, attempts)
+    inherit_reset_connection(cluster)
+    keep_older_flows(cluster, attempts)
+    name_lost_stamps(cluster)
+    cluster.finish()
+
+
+def inherit_udp_ports(cluster: PolicyCluster, attempts: list[Attempt]) -> None:
+    units = [attempt for attempt in attempts if attempt.source in ("api", "job")]
+
+    def as_stranger(paths: list[Flow]) -> list[Flow]:
+        return [replace(flow, client=User(flow.client.host, STRANGER)) for flow in paths]
+
+    paths = [with_fixed_port(attempt.flow) for attempt in units if attempt.destination in ("db", "web", "far")]
+    cluster.expect("before any policy", paths)
+    cluster.set_policies(policy_manifest("default/p", ingress=[{"from": [app("api", "two"), app("job", "two")]}]))
+    cluster.expect("another user gets ports from before the policy", blocked(as_stranger(paths)))
+    cluster.expect("the allowed users get them back", paths)
+    cluster.expect("ingress denies the other user at those ports", blocked(as_stranger(paths)))
+
+    cluster.set_policies(policy_manifest("two/p", egress=[]))
+    paths = [with_fixed_port(attempt.flow) for attempt in units]
+    cluster.expect("a user without an egress policy", as_stranger(paths))
+    cluster.expect("egress denies the restricted users at its ports", blocked(paths))
+
+
+def inherit_reset_connection(cluster: PolicyCluster) -> None:
+    """After the server's reset, conntrack takes the next SYN with those ports for a part of the old connection."""
+    case, port = cluster.case, 8012
+    save_workload(workloads_directory(case.n1), "resets", labels={"app": "db"}, ports=[port])
+    case.expect_exit("it becomes a pod", 0, "get", "pod/resets-n1")
+    cluster.set_policies(ONLY_JOB)
+    paths = flows("job -> resets", cluster.pods["job"].client, case.n1.ip, port)
+    with listen(case.n1, port) as listener:
+        for flow in (with_fixed_port(flow) for flow in paths if flow.protocol == "TCP"):
+            with connect(flow) as client, listener.accept()[0] as server:
+                server.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
+                server.close()
+                with contextlib.suppress(ConnectionResetError):
+                    client.recv(1)
+            with client_socket(replace(flow, client=cluster.pods["log"].client)) as heir:
+                heir.settimeout(1.5)
+                is_connected = heir.connect_ex((flow.address, port)) == 0
+            case.expect(f"a denied user gets the port of {flow}", differs(is_connected, False))
+    (workloads_directory(case.n1) / "resets.json").unlink()
+
+
+def keep_older_flows(cluster: PolicyCluster, attempts: list[Attempt]) -> None:
+    case, agent = cluster.case, cluster.case.agents[cluster.case.n2]
+    cluster.set_policies()
+    allowed = [a for a in attempts if (a.source, a.destination) == ("job", "db") and a.way in ("direct", "ClusterIP")]
+    held = [connect(attempt.flow) for attempt in allowed]
+    expect_answers(case, "before the policy", held)
+    agent.stop()
+    case.cluster.apply([ONLY_JOB])
+    case.expect_traffic("only n1 knows the policy", blocked(cluster.direct("log", "db")))
+    expect_answers(case, "allowed flows go on without a stamp", held)
+    agent.start()
+    case.cluster.program_a_change()
+    expect_answers(case, "and with one", held)
+
+
+def name_lost_stamps(cluster: PolicyCluster) -> None:
+    case, paths = cluster.case, cluster.direct("job", "db")
+
+    def senders() -> list[str]:
+        send(paths, 0.5)
+        return json.loads(case.report("policy", "status").stdout)["nodes"][0]["stampsLostFrom"]
+
+    # A stamp is 168, and a probe 200. These are what 18 routers leave of a stamp, and what a network may write instead.
+    for limit in (150, 64, 255):
+        rules = f"ip ttl {{ 168, 200 }} ip ttl set {limit}; ip6 hoplimit {{ 168, 200 }} ip6 hoplimit set {limit};"
+        hook = "type filter hook prerouting priority -400;"
+        case.n1.run("nft", f'table inet path {{ chain routers {{ {hook} iif "lo" accept; {rules} }}; }}')
+        case.eventually(f"the status names n2 at a hop limit of {limit}", lambda: differs(senders(), ["n2"]))
+        why = cluster.cli("why", "to-db", check=False).stdout
+        case.expect("why names the cause", lacks(why, "16 routers", "Next: fairlead policy status"))
+        case.expect("and not the endpoints", re.findall(".*because of its endpoints", why))
+        case.n1.run("nft", "delete table inet path")
+        case.eventually("the next stamp ends that", lambda: differs(senders(), []))
 
 
 @profile("policy-upgrade", "policies between agents of this release and the previous one", excluded=NO_NFTABLES)

@@ -6,20 +6,21 @@ POLICY_SEEDS, such as `1-200`, selects other sets of policies.
 import json
 import os
 import random
+import re
 from dataclasses import replace
 from functools import partial
 
 from deploy.harness.arguments import seed_list
 from deploy.harness.case import differs
 from deploy.harness.downloads import python_prefix
-from deploy.harness.network import FAMILIES, with_port
+from deploy.harness.network import FAMILIES, family_of, with_port
 from deploy.harness.objects import policy_manifest
 from deploy.harness.sandbox import BINARY
 from deploy.harness.suite import NO_NFTABLES, Download
 from deploy.test.hosts.case import DATABASE_PORT, INTERNET, LAN
 from deploy.test.hosts.catalog import PROFILES, in_debian_kernel, profile
 from deploy.test.hosts.engines import Docker, Podman
-from deploy.test.hosts.policy_cluster import NAMESPACES, PolicyCluster, app
+from deploy.test.hosts.policy_cluster import NAMESPACES, Attempt, PolicyCluster, app, blocked, with_fixed_port
 from deploy.test.hosts.policy_oracle import Oracle
 from deploy.test.hosts.profiles.links import NETFILTER_SYSCTLS
 from deploy.test.hosts.profiles.pod_network import only_emulated
@@ -86,6 +87,7 @@ def compare_with_oracle(cluster, first_seed):
     traceable = [a for a in attempts if a.source in with_object and a.way in ("direct", "ClusterIP", "outwards")]
     before = cluster.disturbances()
     cluster.cli("policy", "mode", "enforce")
+    deny_known_flows(cluster, attempts)
     first_seed += 100 * (case.mode == "iptables")
     for seed in seed_list(os.environ.get("POLICY_SEEDS", f"{first_seed}-{first_seed + (2 if case.short else 14)}")):
         rng = random.Random(seed)
@@ -101,6 +103,31 @@ def compare_with_oracle(cluster, first_seed):
     catch_broken_rules(cluster, attempts)
     compare_beside_broken_node(cluster, attempts, random.Random(seed))
     cluster.finish()
+
+
+def deny_known_flows(cluster: PolicyCluster, attempts: list[Attempt]) -> None:
+    """A datagram gains nothing from an earlier one with its ports, which conntrack or a bridge's set remembers."""
+    datagrams = [replace(a, flow=with_fixed_port(a.flow)) for a in attempts if a.flow.protocol == "UDP"]
+    to_pods = [attempt for attempt in datagrams if attempt.destination in cluster.pods]
+    from_pods = [attempt for attempt in datagrams if attempt.source in cluster.pods]
+    for direction, tried in (("ingress", to_pods), ("egress", from_pods)):
+        for rules, is_allowed in (([{}], True), ([], False)):
+            cluster.set_policies(*(policy_manifest(f"{name}/all", **{direction: rules}) for name in NAMESPACES))
+            problems = cluster.differences(tried, lambda _, is_allowed=is_allowed: is_allowed)
+            cluster.case.expect(f"the same ports, {direction} {'allowed' if is_allowed else 'denied'}", problems)
+
+
+def take_remembered_ports(cluster: PolicyCluster, denied: list[Attempt]) -> None:
+    """n2 has forgotten the random ports of its masqueraded flows, so a denied client may get one that n1 remembers."""
+    case, paths = cluster.case, []
+    for flow in (a.flow for a in denied if (a.source, a.way, a.flow.protocol) == ("log", "direct", "UDP")):
+        family = family_of(flow.address)
+        ends = (f"--orig-src={case.n2.ip[family]}", f"--orig-dst={flow.address}", f"--orig-port-dst={flow.port}")
+        listing = case.n1.run("conntrack", "--dump", f"--family=ipv{family}", "--proto=udp", *ends).stdout
+        ports = re.findall(r"^.*? sport=(\d+)", listing, re.MULTILINE)
+        paths += [replace(flow, source_port=int(port)) for port in ports]
+    case.expect("n1 remembers allowed flows", differs(bool(paths), True))
+    cluster.expect("a denied client gets their ports", blocked(paths))
 
 
 def compare_beside_broken_node(cluster, attempts, rng):
@@ -140,8 +167,7 @@ def compare_beside_broken_node(cluster, attempts, rng):
     expect_state("flushed", "away", denied)
     # For n1, that is the same as another machine at its address.
     agent.cleanup()
-    # n2 has forgotten the random ports of its masqueraded flows. If it used one again, n1 would see an allowed flow.
-    case.n1.run("conntrack", "--flush")
+    take_remembered_ports(cluster, denied)
     expect_state("removed", "away", denied)
 
 

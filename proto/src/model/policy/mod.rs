@@ -98,7 +98,8 @@ pub(super) fn normalize(report: &PolicyReport) -> PolicyReport {
     }
     let valid_addresses = report.temporary_addresses.iter().filter(|text| text.parse::<Ipv6Addr>().is_ok());
     let temporary_addresses = valid_addresses.take(MAX_TEMPORARY_ADDRESSES).cloned().collect();
-    PolicyReport { active: report.active, stamps: report.stamps, workloads, problem, temporary_addresses }
+    let PolicyReport { active, stamps, stamps_older_flows, .. } = *report;
+    PolicyReport { active, stamps, stamps_older_flows, workloads, problem, temporary_addresses }
 }
 
 #[cfg(test)]

@@ -21,9 +21,10 @@ use fairlead_proto::model::{Key, host};
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::{
     DataplaneRequest, DenialQuery, DenialReport, ExplainPolicyRequest, ExplainPolicyResponse, GetPolicyStatusRequest,
-    Kind, ListDenialsRequest, Node, PolicyMode, PolicyNodeStatus, PolicyStatus, policies_server,
+    Kind, ListDenialsRequest, Node, NodeDataplane, PolicyMode, PolicyNodeStatus, PolicyStatus, policies_server,
 };
 use model::Model;
+use std::collections::{BTreeMap, BTreeSet};
 use tonic::{Request, Response, Status};
 
 /// Diagnostics must work without a quorum. After this long they use this member's own state.
@@ -62,14 +63,11 @@ impl policies_server::Policies for ClusterService {
         if nodes.is_empty() {
             return Ok(status);
         }
-        // The lease of a stopped agent lasts for a while, but nothing repairs its rules.
-        let connected = self.query_nodes(DataplaneRequest { only_ejections: true, ..Default::default() }).await?;
-        for node in nodes.iter_mut().filter(|node| node.problem.is_empty()) {
-            if !connected.get_ref().nodes.iter().any(|connected| connected.node == node.name) {
-                node.live = false;
-                AGENT_IS_AWAY.clone_into(&mut node.problem);
-            }
-        }
+        // Only the lost stamps are wanted, so the query covers as few denials as it can.
+        let denials = Some(DenialQuery { since_seconds: 1, ..DenialQuery::default() });
+        let answers =
+            self.query_nodes(DataplaneRequest { denials, only_ejections: true, ..Default::default() }).await?;
+        add_answers(nodes, &answers.get_ref().nodes);
         Ok(status)
     }
 
@@ -104,6 +102,23 @@ impl policies_server::Policies for ClusterService {
             self.query_nodes(DataplaneRequest { denials, only_ejections: true, ..Default::default() }).await?;
         let may_read = |namespace: &str| authz::authorize(state, &identity, Verb::Read, namespace).is_ok();
         Ok(Response::new(denials::merge(state, &request, answers.into_inner().nodes, &may_read)))
+    }
+}
+
+/// Adds what only the connected agents can tell.
+fn add_answers(nodes: &mut [PolicyNodeStatus], answers: &[NodeDataplane]) {
+    let answers: BTreeMap<&String, &NodeDataplane> = answers.iter().map(|answer| (&answer.node, answer)).collect();
+    // The lease of a stopped agent lasts for a while, but nothing repairs its rules.
+    for node in nodes.iter_mut().filter(|node| node.problem.is_empty() && !answers.contains_key(&node.name)) {
+        node.live = false;
+        AGENT_IS_AWAY.clone_into(&mut node.problem);
+    }
+    // A node with a problem may have sent no stamp, so the network is not to blame.
+    let sound: BTreeSet<String> = nodes.iter().filter(|it| it.problem.is_empty()).map(|it| it.name.clone()).collect();
+    for node in nodes {
+        let report = answers.get(&node.name).and_then(|it| it.answer.as_ref()?.denials.as_ref());
+        let senders = report.into_iter().flat_map(|report| &report.stamps_lost_from);
+        node.stamps_lost_from = senders.filter(|sender| sound.contains(*sender)).cloned().collect();
     }
 }
 
@@ -157,5 +172,5 @@ fn describe_node(state: &State, node: &Node) -> Option<PolicyNodeStatus> {
         Some(report) if !report.active => "its agent has not started to apply them".to_owned(),
         Some(_) => String::new(),
     };
-    Some(PolicyNodeStatus { name, live, problem, unstamped })
+    Some(PolicyNodeStatus { name, live, problem, unstamped, stamps_lost_from: Vec::new() })
 }

@@ -1,13 +1,30 @@
 //! Tests what users are told about policies. The host profiles compare the verdicts with real packets.
 
 use super::model::Model;
-use super::{denials, explain, gaps};
+use super::{add_answers, denials, explain, gaps};
 use fairlead_proto::v1::policy_entry::Kind as Entry;
 use fairlead_proto::v1::{
-    ConnectionEnd, Denial, ExplainPolicyRequest, PodPlacement, PolicyMode, PolicyNode, PolicyPod, PolicyPort,
-    PolicySource, PolicyTarget,
+    ConnectionEnd, DataplaneAnswer, Denial, DenialReport, ExplainPolicyRequest, NodeDataplane, PodPlacement,
+    PolicyMode, PolicyNode, PolicyNodeStatus, PolicyPod, PolicyPort, PolicySource, PolicyTarget,
 };
 use serde_json::json;
+
+#[test]
+fn lost_stamps_are_blamed_on_the_network_only_if_their_node_has_current_rules() {
+    let node = |name: &str, problem: &str| PolicyNodeStatus {
+        name: name.into(),
+        problem: problem.into(),
+        ..PolicyNodeStatus::default()
+    };
+    let answer = |name: &str, senders: &[&str]| {
+        let stamps_lost_from = senders.iter().map(ToString::to_string).collect();
+        let denials = Some(DenialReport { stamps_lost_from, ..DenialReport::default() });
+        NodeDataplane { node: name.into(), answer: Some(DataplaneAnswer { denials, ..DataplaneAnswer::default() }) }
+    };
+    let mut nodes = [node("n1", ""), node("far", ""), node("lifted", "its rules were lifted"), node("away", "")];
+    add_answers(&mut nodes, &[answer("n1", &["far", "lifted", "away"]), answer("far", &[]), answer("lifted", &[])]);
+    assert_eq!(nodes[0].stamps_lost_from, ["far"]);
+}
 
 fn pod(name: &str, app: &str) -> PolicyPod {
     PolicyPod {

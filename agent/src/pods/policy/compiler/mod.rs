@@ -26,6 +26,8 @@ use std::sync::Arc;
 
 /// A chain tests at most this many ranges of ports per protocol. More become a tree of chains.
 const MAX_PORT_RULES: usize = 12;
+/// The roles that a client has because of its node.
+const PEER_ROLES: [Role; 3] = [Role::Peer, Role::Unstamped, Role::Restamped];
 
 /// A new value of one part of the input. `None` removes it.
 #[derive(Clone)]
@@ -211,7 +213,7 @@ impl Compiler {
     }
 
     fn compile_peers(&mut self) {
-        for role in [Role::Peer, Role::Unstamped] {
+        for role in PEER_ROLES {
             let nodes = self.model.nodes.values().filter(|node| node.name != self.model.node && has_role(node, role));
             let networks = IpNet::aggregate(&nodes.flat_map(sources_of_node).collect());
             let keys = networks.into_iter().map(Key::Network).collect();
@@ -253,7 +255,7 @@ impl Compiler {
         self.ruleset.set_chain((Role::Egress, key), chain);
 
         if let Key::Address(address) = key {
-            for role in [Role::Peer, Role::Unstamped] {
+            for role in PEER_ROLES {
                 let is_member = self.owners(key).any(|pod| self.has_role_outside_ranges(pod, address, role));
                 self.ruleset.set_member((role, key), is_member && !is_local);
             }
@@ -333,9 +335,13 @@ impl Compiler {
     }
 }
 
-/// `role` is [`Role::Peer`] or [`Role::Unstamped`].
+/// `role` is one of the [`PEER_ROLES`].
 fn has_role(node: &PolicyNode, role: Role) -> bool {
-    node.active && (role == Role::Peer || !node.stamps)
+    match role {
+        Role::Unstamped => node.active && !node.stamps,
+        Role::Restamped => node.active && node.stamps_older_flows,
+        _ => node.active,
+    }
 }
 
 /// Returns the policies whose grants match `pod` as a client.

@@ -164,7 +164,7 @@ impl Model {
 }
 
 /// Returns the addresses from which the connections of a node and its pods arrive.
-pub(super) fn sources_of_node(node: &PolicyNode) -> impl Iterator<Item = IpNet> {
+pub(in crate::pods::policy) fn sources_of_node(node: &PolicyNode) -> impl Iterator<Item = IpNet> {
     let addresses = parse_all::<IpAddr>(&node.addresses).chain(parse_all(&node.temporary_addresses));
     addresses.map(IpNet::from).chain(parse_all(&node.pod_cidrs))
 }

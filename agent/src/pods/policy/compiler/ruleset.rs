@@ -35,6 +35,8 @@ pub(in crate::pods::policy) enum Role {
     Peer,
     /// One of those whose node cannot stamp them.
     Unstamped,
+    /// One of those whose node also stamps the UDP flows that are older than their policy.
+    Restamped,
     /// A local client that is isolated for egress.
     Restricted,
     /// One of those whose denials are only recorded.

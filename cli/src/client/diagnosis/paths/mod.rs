@@ -132,6 +132,12 @@ impl PathTests {
         !kinds(Probe::failed).is_subset(&kinds(Probe::passed))
     }
 
+    /// Returns the nodes from which the endpoints of `service` did not answer.
+    pub fn cut_off_from_endpoints(&self, service: &str) -> BTreeSet<&String> {
+        let failed = self.of(service).iter().filter(|probe| probe.result.outcome() == PathOutcome::EndpointsFailed);
+        failed.map(|probe| &probe.sender).collect()
+    }
+
     /// Returns true if connections from and through `node` passed.
     pub fn proves_node(&self, node: &str) -> bool {
         self.proven.contains(node)

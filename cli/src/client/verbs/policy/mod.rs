@@ -51,10 +51,15 @@ async fn status(global: &GlobalOptions, output: TextOrJson) -> Result<(), Failur
     let (mode, findings) = (status.mode().name(), evaluate_status(&status));
     let text = || format!("mode: {mode}\n{}", findings.iter().map(|it| it.render(false)).collect::<String>());
     let json = || {
-        let nodes = status
-            .nodes
-            .iter()
-            .map(|it| json!({"name": it.name, "live": it.live, "problem": it.problem, "unstamped": it.unstamped}));
+        let nodes = status.nodes.iter().map(|it| {
+            json!({
+                "name": it.name,
+                "live": it.live,
+                "problem": it.problem,
+                "unstamped": it.unstamped,
+                "stampsLostFrom": it.stamps_lost_from,
+            })
+        });
         json!({
             "mode": mode,
             "auditedNamespaces": status.audited_namespaces,
