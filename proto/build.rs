@@ -117,6 +117,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "fairlead/v1/network.proto",
         "fairlead/v1/policy.proto",
         "fairlead/v1/traffic.proto",
+        "fairlead/v1/exposure.proto",
         "fairlead/v1/maintenance.proto",
         "fairlead/internal/v1/machine.proto",
         "fairlead/internal/v1/peer.proto",

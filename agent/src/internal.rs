@@ -3,3 +3,9 @@
 pub use crate::pods::workload::containers::lookup::{FoundContainer, Reach, ReachablePort};
 pub use crate::pods::workload::restart::protocol as restart;
 pub use crate::pods::workload::spec::compact_probe::parse as parse_probe;
+
+/// Returns whether the Internet may route `ip`.
+#[must_use]
+pub fn is_public(ip: std::net::IpAddr) -> bool {
+    crate::host::firewall::inbound::frontends::is_public(ip)
+}

@@ -33,6 +33,8 @@ const RETRY_REPORT_INTERVAL: Duration = Duration::from_millis(500);
 const MIN_REPORT_INTERVAL: Duration = Duration::from_millis(2);
 /// Timeout for a node's traffic figures. It is short, so that a node that hangs does not hold up a live view.
 const TRAFFIC_TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout for a node's answer that a command can do without.
+const URGENT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a status request to another member.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Timeout for a request to the leader, besides the round trip.
@@ -355,6 +357,7 @@ pub async fn local_dataplane(sessions: &Sessions, request: &DataplaneRequest) ->
             traffic: request.traffic.clone(),
             denials: request.denials.clone(),
             open_connections: request.open_connections.clone(),
+            exposure: request.exposure.clone(),
         };
         let response = tokio::time::timeout(node_timeout(request), sessions.links.query_dataplane(&node, query)).await;
         NodeDataplane { node, answer: response.ok().flatten() }
@@ -364,7 +367,13 @@ pub async fn local_dataplane(sessions: &Sessions, request: &DataplaneRequest) ->
 
 /// Returns how long a server waits for a node's answer to `request`.
 pub(crate) fn node_timeout(request: &DataplaneRequest) -> Duration {
-    if request.traffic.is_some() || request.denials.is_some() { TRAFFIC_TIMEOUT } else { DATAPLANE_TIMEOUT }
+    if request.is_urgent {
+        URGENT_TIMEOUT
+    } else if request.traffic.is_some() || request.denials.is_some() {
+        TRAFFIC_TIMEOUT
+    } else {
+        DATAPLANE_TIMEOUT
+    }
 }
 
 /// A server's advertised addresses, as `host:port`. An address is empty if it is unknown or unreachable from other

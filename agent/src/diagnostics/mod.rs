@@ -1,6 +1,6 @@
 //! Answers the diagnostic queries of `fairlead dataplane`, `trace`, `connectivity`, `check` and `why`.
 //!
-//! May use `cluster`, `kernel`, `services` and `pods`.
+//! May use `cluster`, `kernel`, `host`, `services` and `pods`.
 
 pub mod connectivity;
 pub mod inspect;

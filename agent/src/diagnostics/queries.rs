@@ -5,6 +5,7 @@ use crate::cluster::view::shared::SharedView;
 use crate::diagnostics::connectivity;
 use crate::diagnostics::inspect::{Inspect, PacketTraces};
 use crate::diagnostics::resolution;
+use crate::host::firewall::reach::Reach;
 use crate::plan::service::{Backend, PortPlan, Protocol, plan_ports};
 use crate::plan::trace::{Packet, PacketTrace, TraceOutcome};
 use crate::plan::{Family, NodeFacts};
@@ -12,8 +13,8 @@ use crate::services::outlier::Ejections;
 use crate::services::reconcile::drift_reports::DriftReports;
 use crate::services::reconcile::status::Progress;
 use fairlead_proto::v1::{
-    DataplaneAnswer, DataplaneFrontend, DataplaneQuery, ReachAnswer, ReachQuery, TraceAnswer, TraceEnd, TraceQuery,
-    TraceStep, Traced as TracedWire,
+    DataplaneAnswer, DataplaneFrontend, DataplaneQuery, ExposureAnswer, ExposureQuery, ReachAnswer, ReachQuery,
+    TraceAnswer, TraceEnd, TraceQuery, TraceStep, Traced as TracedWire,
 };
 use fairlead_proto::view::{NamespacedName, NodeView, ServiceView};
 use ipnet::IpNet;
@@ -87,6 +88,19 @@ impl DataplaneQueries {
             answer.outside_dns = outside.and_then(|thread| thread.join().ok());
         });
         answer
+    }
+
+    /// Adds to `answer` who gets in from outside. Without `reach`, in dry-run mode, there is no frontend. Blocks.
+    pub(crate) fn add_exposure(
+        &self,
+        answer: DataplaneAnswer,
+        reach: Option<&Reach>,
+        query: &ExposureQuery,
+    ) -> DataplaneAnswer {
+        match reach.map_or(Ok(ExposureAnswer::default()), |reach| reach.answer(query, &self.facts())) {
+            Ok(exposure) => DataplaneAnswer { exposure: Some(exposure), ..answer },
+            Err(error) => DataplaneAnswer { error, ..answer },
+        }
     }
 
     fn facts(&self) -> NodeFacts {

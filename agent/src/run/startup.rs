@@ -14,6 +14,7 @@ use crate::diagnostics::inspect::{Inspector, WithInventory};
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::error::AgentError;
 use crate::failover::shutdown::{self, StopHandle};
+use crate::host::firewall::reach::Reach;
 use crate::host::{self, BootStatus, DnsAddress, Host};
 use crate::kernel::Kernel;
 use crate::kernel::keeper::Inventory;
@@ -101,6 +102,7 @@ impl Startup {
 
         // The host comes first, because the features report their problems as its conditions.
         let host_options = host_options(&config, &options, mode, &inventory, other_node_ip.clone());
+        let reach = (mode != "dry-run").then(|| Reach::new(host_options.clone(), shared.clone()));
         let host = match mode {
             "dry-run" => Host::unmanaged(node_ip),
             _ => Host::start(host_options, &config.servers, node_ip, &mut tasks, &cancel).await?,
@@ -135,6 +137,7 @@ impl Startup {
                 .with_status(status.clone())
                 .with_host(host.node_ip.clone(), host.report.clone())
                 .with_other_node_ip(other_node_ip.subscribe())
+                .with_reach(reach)
                 .with_failover(failover);
         let (sync, discovery) = workloads::start(&context, sync, engines, self.boot.name, &mut tasks)?;
         let sync = sync.with_policy(policy::start(&context, &discovery, &mut tasks).await);

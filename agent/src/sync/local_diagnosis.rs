@@ -7,6 +7,7 @@
 use super::certificate::NodeCertificate;
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::failover::path_probe::Paths;
+use crate::host::firewall::reach::Reach;
 use crate::pods::workload::report::WorkloadReporter;
 use crate::services::outlier::Ejections;
 use crate::services::reconcile::status::AgentStatus;
@@ -35,6 +36,8 @@ pub(crate) struct LocalDiagnostics {
     pub ejections: Ejections,
     /// `None` in dry-run mode.
     pub paths: Option<Paths>,
+    /// `None` in dry-run mode.
+    pub reach: Option<Reach>,
     pub status: Arc<AgentStatus>,
     pub certificate: Arc<NodeCertificate>,
     pub host: watch::Receiver<HostReport>,
@@ -95,6 +98,11 @@ impl LocalDiagnostics {
     }
 
     async fn answer(&self, query: DataplaneQuery) -> io::Result<DataplaneAnswer> {
+        if let Some(request) = query.exposure {
+            let (dataplane, reach) = (self.dataplane.clone(), self.reach.clone());
+            let answer = move || dataplane.add_exposure(DataplaneAnswer::default(), reach.as_ref(), &request);
+            return Ok(tokio::task::spawn_blocking(answer).await?);
+        }
         if query.only_ejections {
             return Ok(DataplaneAnswer { ejections: self.ejections.list(), ..DataplaneAnswer::default() });
         }

@@ -29,6 +29,7 @@ use crate::cluster::view::store::ViewStore;
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::failover::host_monitor::SilentHosts;
 use crate::failover::path_probe::Paths;
+use crate::host::firewall::reach::Reach;
 use crate::pods::open_connections::OpenConnections;
 use crate::pods::policy::PolicyHandle;
 use crate::pods::readiness::pending_reports::PendingReports;
@@ -177,6 +178,8 @@ pub struct SyncClient {
     /// `None` in dry-run mode.
     policy: Option<PolicyHandle>,
     open_connections: Option<OpenConnections>,
+    /// `None` in dry-run mode.
+    reach: Option<Reach>,
 }
 
 impl SyncClient {
@@ -211,6 +214,7 @@ impl SyncClient {
             failover: Failover::default(),
             policy: None,
             open_connections: None,
+            reach: None,
         }
     }
 
@@ -256,6 +260,7 @@ impl SyncClient {
             dataplane: self.dataplane.clone(),
             ejections: self.failover.ejections.clone(),
             paths: self.failover.paths.clone(),
+            reach: self.reach.clone(),
             status: self.status.clone(),
             certificate: self.certificate.clone(),
             host: self.host.clone(),
@@ -274,6 +279,12 @@ impl SyncClient {
     #[must_use]
     pub(crate) fn with_open_connections(mut self, open_connections: OpenConnections) -> Self {
         self.open_connections = Some(open_connections);
+        self
+    }
+
+    /// Answers the queries for who gets in from outside.
+    pub(crate) fn with_reach(mut self, reach: Option<Reach>) -> Self {
+        self.reach = reach;
         self
     }
 

@@ -3,13 +3,14 @@
 //!
 //! A server uses one message type for all of these, and the field that it sets selects the kind: a host check (does
 //! another host respond?), a path query (do packets reach other nodes?), a report on the paths to this node, the list
-//! of ejected endpoints, the traffic of Services, the denials of policies, the open connections of pods, or else
-//! diagnostics, which inspect the data plane.
+//! of ejected endpoints, the traffic of Services, the denials of policies, the open connections of pods, who
+//! gets in from outside, or else diagnostics, which inspect the data plane.
 
 use super::Failover;
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::failover::host_monitor::check_host;
 use crate::failover::path_probe::Paths;
+use crate::host::firewall::reach::Reach;
 use crate::pods::open_connections::OpenConnections;
 use crate::pods::policy::PolicyHandle;
 use crate::services::outlier::Ejections;
@@ -17,8 +18,8 @@ use crate::services::traffic::TrafficHandle;
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::tasks::output_or_log;
 use fairlead_proto::v1::{
-    DataplaneAnswer, DataplaneQuery, DenialQuery, HostCheckAnswer, HostCheckQuery, OpenConnectionsAnswer,
-    OpenConnectionsQuery, PathQuery, TrafficQuery,
+    DataplaneAnswer, DataplaneQuery, DenialQuery, ExposureQuery, HostCheckAnswer, HostCheckQuery,
+    OpenConnectionsAnswer, OpenConnectionsQuery, PathQuery, TrafficQuery,
 };
 use fairlead_proto::view::NamespacedName;
 use std::sync::Arc;
@@ -37,6 +38,8 @@ const MAX_PATH_QUERIES: usize = 16;
 const MAX_TRAFFIC_QUERIES: usize = 32;
 /// Maximum number of counts of open connections in flight. Each reads the whole conntrack table.
 const MAX_CONNECTION_COUNTS: usize = 4;
+/// Maximum number of exposure queries in flight.
+const MAX_EXPOSURE_QUERIES: usize = 8;
 /// Reports about this node are ignored for this long on a new stream. They may describe the time when it was away.
 const REPORT_DELAY: Duration = Duration::from_secs(2);
 
@@ -60,6 +63,9 @@ pub(super) struct Queries {
     traffic_queries: JoinSet<DataplaneAnswer>,
     open_connections: Option<OpenConnections>,
     connection_counts: JoinSet<DataplaneAnswer>,
+    /// `None` in dry-run mode.
+    reach: Option<Reach>,
+    exposure_queries: JoinSet<DataplaneAnswer>,
     /// When the stream was opened.
     opened_at: Instant,
 }
@@ -81,6 +87,8 @@ impl Queries {
             traffic_queries: JoinSet::new(),
             open_connections: None,
             connection_counts: JoinSet::new(),
+            reach: None,
+            exposure_queries: JoinSet::new(),
             opened_at: Instant::now(),
         }
     }
@@ -91,6 +99,10 @@ impl Queries {
 
     pub(super) fn with_open_connections(self, open_connections: Option<OpenConnections>) -> Self {
         Self { open_connections, ..self }
+    }
+
+    pub(super) fn with_reach(self, reach: Option<Reach>) -> Self {
+        Self { reach, ..self }
     }
 
     /// Starts a query. Returns its answer if that is known at once. Otherwise it comes from [`Self::next_answer`].
@@ -120,6 +132,9 @@ impl Queries {
         if let (Some(pods), Some(connections)) = (&query.open_connections, self.open_connections.clone()) {
             return self.start_connection_count(query.query_id, pods, connections);
         }
+        if let Some(exposure) = query.exposure {
+            return self.start_exposure_query(query.query_id, exposure);
+        }
         if query.only_ejections {
             return Some(DataplaneAnswer { ejections: self.ejections.list(), ..self.empty_answer(query.query_id) });
         }
@@ -140,6 +155,7 @@ impl Queries {
                 Some(joined) = self.path_queries.join_next() => output_or_log("path query", joined),
                 Some(joined) = self.traffic_queries.join_next() => output_or_log("traffic query", joined),
                 Some(joined) = self.connection_counts.join_next() => output_or_log("connection count", joined),
+                Some(joined) = self.exposure_queries.join_next() => output_or_log("exposure query", joined),
                 Some(answer) = self.diagnostics_rx.recv() => Some(answer),
                 else => std::future::pending().await,
             };
@@ -214,6 +230,17 @@ impl Queries {
                 Err(error) => DataplaneAnswer { error: format!("cannot read the conntrack table: {error}"), ..empty },
             }
         });
+        None
+    }
+
+    /// Starts to judge who gets in from outside. Returns the answer at once if too many such queries are in flight.
+    fn start_exposure_query(&mut self, query_id: u64, query: ExposureQuery) -> Option<DataplaneAnswer> {
+        let empty = self.empty_answer(query_id);
+        if self.exposure_queries.len() >= MAX_EXPOSURE_QUERIES {
+            return Some(DataplaneAnswer { error: "too many such queries are in flight".to_owned(), ..empty });
+        }
+        let (dataplane, reach) = (self.dataplane.clone(), self.reach.clone());
+        self.exposure_queries.spawn_blocking(move || dataplane.add_exposure(empty, reach.as_ref(), &query));
         None
     }
 

@@ -112,6 +112,7 @@ impl SyncClient {
 
         let queries = Queries::new(self.dataplane.clone(), &self.failover)
             .with_policy(self.policy.clone())
+            .with_reach(self.reach.clone())
             .with_open_connections(self.open_connections.clone());
         let stream = Stream { server, watch, inbound, sender, queries, parts: Vec::new(), confirmed: None, link: None };
         self.serve(stream, next_server).await

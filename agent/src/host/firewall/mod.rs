@@ -12,6 +12,7 @@ pub(crate) mod inbound;
 pub(crate) mod isolation;
 pub mod probes;
 pub(super) mod programs;
+pub(crate) mod reach;
 
 use crate::host::conditions::{self, FIREWALL, Reporter};
 use crate::host::usage::Usage;

@@ -112,6 +112,8 @@ fn operand<'a>(expression: &'a Value, headers: &mut Vec<&'a str>) -> Option<Oper
         ("meta", Some("pkttype")) => Operand::PacketType,
         ("ct", Some("state")) => number(Field::State),
         ("ct", Some("status")) => number(Field::Status),
+        ("ct", Some("direction")) => number(Field::Direction),
+        ("meta", Some("mark")) => number(Field::PacketMark),
         ("ct", Some("mark")) => number(Field::ConnectionMark),
         ("fib", _) if body["result"] == "type" => {
             match body["flags"].as_array().map_or(std::slice::from_ref(&body["flags"]), Vec::as_slice) {
@@ -149,6 +151,12 @@ fn equals(operand: Operand, value: &Value) -> Option<Condition> {
     }
     Some(match (operand, value.as_str()) {
         (Operand::Number { field: Field::Protocol, mask: u128::MAX }, Some(name)) => Condition::protocol(name),
+        // nft prints a test of a mark's highest bits like a network.
+        (Operand::Number { field: field @ Field::PacketMark, mask }, None) if value.get("prefix").is_some() => {
+            let length = u32::try_from(value["prefix"]["len"].as_u64()?).ok()?;
+            let high_bits = u32::MAX.checked_shl(u32::BITS.checked_sub(length)?)?;
+            Condition::masked(field, mask & u128::from(high_bits), constant(field, &value["prefix"]["addr"])?)
+        }
         (Operand::Number { field, mask }, _) => {
             let (low, high) = bounds(field, value)?;
             Condition::Within { field, mask, low, high }

@@ -60,16 +60,31 @@ impl Blocked<'_> {
 
     /// Names the rule or policy that drops the packet.
     pub fn description(&self) -> String {
-        let name = display_name(&self.table.name);
-        let (table, drop) = match &self.table.origin {
-            Origin::Iptables { program, .. } => (format!("{} table {name}", display_name(program)), "DROP"),
-            Origin::Nftables => (format!("nftables table {} {name}", self.table.family.name()), "drop"),
-        };
+        let table = self.table_name();
         match self.outcome.last_drop {
             Some(rule) => {
                 format!("rule {} of chain {} in {table} ({})", rule.number, display_name(rule.chain), rule.verdict)
             }
-            None => format!("the {drop} policy of chain {} in {table}", display_name(self.chain)),
+            None => {
+                let drop = if matches!(self.table.origin, Origin::Nftables) { "drop" } else { "DROP" };
+                format!("the {drop} policy of chain {} in {table}", display_name(self.chain))
+            }
+        }
+    }
+
+    /// Names the rule on which it depends whether the packet is dropped.
+    pub fn doubt(&self) -> String {
+        match self.outcome.first_doubt {
+            Some((chain, number)) => format!("rule {number} of chain {} in {}", display_name(chain), self.table_name()),
+            None => format!("chain {} in {}", display_name(self.chain), self.table_name()),
+        }
+    }
+
+    fn table_name(&self) -> String {
+        let name = display_name(&self.table.name);
+        match &self.table.origin {
+            Origin::Iptables { program, .. } => format!("{} table {name}", display_name(program)),
+            Origin::Nftables => format!("nftables table {} {name}", self.table.family.name()),
         }
     }
 

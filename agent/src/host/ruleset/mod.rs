@@ -7,12 +7,14 @@
 //! Packets are unicast, unfragmented and without IPv6 extension headers. Postrouting chains and the `bridge`,
 //! `netdev` and `arp` families are not evaluated.
 
+mod copies;
 mod expression;
 mod facts;
 mod fix;
 mod iptables;
 mod model;
 mod nftables;
+mod passage;
 #[cfg(test)]
 mod tests;
 mod walk;
@@ -24,9 +26,11 @@ use std::net::{IpAddr, SocketAddr};
 pub(crate) use self::iptables::next_line as next_iptables_line;
 pub(crate) use self::nftables::uses_sets as uses_nftables_sets;
 
+pub(crate) use self::copies::Copies;
 use self::facts::Facts;
 use self::fix::{Blocked, Fix};
 use self::model::{Base, Family, Origin, Stage, Step, Table};
+pub(crate) use self::passage::{Obstacles, Passage};
 use self::walk::{Outcome, Walk};
 
 /// Maximum size of a dump that is parsed, in bytes.
@@ -199,9 +203,15 @@ impl Ruleset {
 
     /// Returns the networks that any rule names as a source.
     pub(crate) fn source_networks(&self) -> BTreeSet<IpNet> {
+        self.source_networks_of(|_, _| true)
+    }
+
+    /// Does the same for those steps of a rule that `counts` selects.
+    fn source_networks_of(&self, counts: impl Fn(&[Step], &Step) -> bool) -> BTreeSet<IpNet> {
         let mut ranges = Vec::new();
         let chains = self.tables.iter().flat_map(|table| table.chains.values());
-        for step in chains.flat_map(|chain| chain.rules.iter().flatten()) {
+        let rules = chains.flat_map(|chain| &chain.rules);
+        for step in rules.flat_map(|rule| rule.iter().filter(|step| counts(rule, step))) {
             if let Step::Require(condition) | Step::ActIf(condition, _) = step {
                 condition.add_source_ranges(&mut ranges);
             }

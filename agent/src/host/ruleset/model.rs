@@ -130,6 +130,11 @@ pub enum Action {
     Rewrite(Option<Dnat>),
     /// Exempts the packet from connection tracking and continues.
     Untrack,
+    /// Clears the bits of `mask` in the packet mark, flips those of `value`, and continues.
+    Mark {
+        mask: u128,
+        value: u128,
+    },
     /// May have any verdict.
     Unknown,
 }
@@ -177,6 +182,9 @@ pub enum Field {
     State,
     Status,
     ConnectionMark,
+    PacketMark,
+    /// 0 for a packet from the side that opened the connection, and 1 for a reply.
+    Direction,
 }
 
 impl Field {
@@ -197,6 +205,8 @@ impl Field {
             (Self::State, "untracked") => Some(STATE_UNTRACKED),
             (Self::State, _) => flag(&["invalid", "established", "related", "new"]),
             (Self::Status, _) => flag(&["expected", "seen-reply", "assured", "confirmed", "snat", "dnat"]),
+            (Self::Direction, "original") => Some(0),
+            (Self::Direction, "reply") => Some(1),
             (Self::TcpFlags, "all") => Some(0x3f),
             (Self::TcpFlags, "none") => Some(0),
             (Self::TcpFlags, _) => flag(&["fin", "syn", "rst", "psh", "ack", "urg", "ecn", "cwr"]),

@@ -26,12 +26,17 @@ pub struct Listing {
 
 pub fn parse(json: &str) -> Result<Listing, String> {
     let root: Value = serde_json::from_str(json).map_err(|error| format!("nft printed invalid JSON: {error}"))?;
+    parse_tables(&root, is_evaluated)
+}
+
+/// Like [`parse`], but returns the tables that `is_wanted` selects.
+pub fn parse_tables(root: &Value, is_wanted: impl Fn(&str) -> bool) -> Result<Listing, String> {
     let objects = root["nftables"].as_array().ok_or("the output of nft has no \"nftables\" array")?;
     let mut tables = BTreeMap::new();
     for (kind, object) in objects.iter().filter_map(single_entry) {
         let family = family(&object["family"]);
         let table_name = name(&object[if kind == "table" { "name" } else { "table" }]);
-        let (Some(family), Some(table_name)) = (family, table_name.filter(|name| is_evaluated(name))) else {
+        let (Some(family), Some(table_name)) = (family, table_name.filter(|name| is_wanted(name))) else {
             continue;
         };
         let key = (family.name(), table_name);
@@ -127,9 +132,10 @@ fn steps(kind: &str, body: &Value) -> Option<Vec<Step>> {
         "dnat" => dnat(body),
         "redirect" | "tproxy" => vec![Step::Act(Action::Rewrite(None))],
         "mangle" if rewrites_address_or_port(&body["key"]) => vec![Step::Act(Action::Rewrite(None))],
+        "mangle" => mark_change(body).map_or_else(may_end_rule, |action| vec![Step::Act(action)]),
         "notrack" => vec![Step::Act(Action::Untrack)],
         "counter" | "log" | "continue" | "last" => Vec::new(),
-        "limit" | "quota" | "meter" | "set" | "map" | "mangle" | "flow" | "dup" | "secmark" => may_end_rule(),
+        "limit" | "quota" | "meter" | "set" | "map" | "flow" | "dup" | "secmark" => may_end_rule(),
         "ct count" | "ct helper" | "ct timeout" | "ct expectation" => may_end_rule(),
         "xt" if body["type"] == "match" => may_end_rule(),
         _ => vec![Step::Act(verdict(kind, body)?)],
@@ -162,6 +168,20 @@ fn verdict_map(body: &Value) -> Option<Vec<Step>> {
         }
     }
     Some(steps)
+}
+
+/// Translates `meta mark set meta mark | BITS` and `meta mark set meta mark & BITS`.
+fn mark_change(body: &Value) -> Option<Action> {
+    let (operator, operands) = single_entry(&body["value"])?;
+    if body["key"]["meta"]["key"] != "mark" || operands[0] != body["key"] || operands.get(2).is_some() {
+        return None;
+    }
+    let bits = u32::try_from(operands[1].as_u64()?).ok()?;
+    match operator {
+        "|" => Some(Action::Mark { mask: bits.into(), value: bits.into() }),
+        "&" => Some(Action::Mark { mask: (!bits).into(), value: 0 }),
+        _ => None,
+    }
 }
 
 fn rewrites_address_or_port(key: &Value) -> bool {

@@ -42,6 +42,8 @@ pub struct Outcome<'a> {
     pub last_drop: Option<DropRule<'a>>,
     /// The first rule that may stop the packet, or that is not understood.
     pub first_risk: Option<DropRule<'a>>,
+    /// The chain and number of the first rule that may or may not end the packet's way through its chain.
+    pub first_doubt: Option<(&'a str, usize)>,
     /// The chains entered through rules that certainly match, in order.
     pub visited: Vec<&'a str>,
 }
@@ -138,6 +140,9 @@ impl<'a> Walk<'a, '_> {
                 let flow =
                     self.act(action, Position { certain: position.certain && applies == Truth::Yes, ..position });
                 returns |= flow.returns;
+                if !flow.continues && (applies == Truth::Maybe || matches!(action, Action::Unknown)) {
+                    self.outcome.first_doubt.get_or_insert((position.chain, position.number));
+                }
                 if applies == Truth::Yes && !flow.continues {
                     return Flow { continues: false, returns };
                 }
@@ -172,6 +177,7 @@ impl<'a> Walk<'a, '_> {
                 self.outcome.may_untrack = true;
                 flow.continues = true;
             }
+            Action::Mark { .. } => flow.continues = true,
             Action::Unknown => {
                 self.outcome.first_risk.get_or_insert(rule("unknown verdict"));
                 self.give_up();

@@ -4,6 +4,7 @@
 
 pub mod app_label;
 pub mod check;
+pub mod exposure;
 pub mod findings;
 pub mod health;
 pub mod paths;

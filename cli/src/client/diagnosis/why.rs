@@ -1,8 +1,8 @@
 //! Diagnoses a Service for `fairlead why`. Pure.
 //!
 //! The inputs are the Service, the pods in its namespace, its endpoints and what the nodes report. The findings cover
-//! pods, replicas, ports, LoadBalancer addresses, ejected endpoints, hosts, nodes, traffic, clients and DNS, in that
-//! order.
+//! pods, replicas, ports, LoadBalancer addresses, ejected endpoints, hosts, nodes, traffic, clients, exposure and DNS,
+//! in that order.
 //!
 //! Invariant: a diagnosis suggests exactly one next command. If any check failed, it is the hint of the first failure.
 //! The condition `ServicePathAvailable` counts last, because the findings on traffic say more.
@@ -72,6 +72,7 @@ pub fn diagnose_service(facts: &ServiceFacts) -> Diagnosis {
         findings.extend(check_traffic(facts));
         findings.extend(clients::check_clients(facts));
         findings.extend(source_ports::check_source_ports(facts));
+        findings.extend(facts.exposure.iter().flat_map(|exposure| exposure.explain(service)));
     }
     findings.extend(check_name_resolution(facts));
     let failures = findings.iter().filter(|finding| finding.level == Level::Wrong);

@@ -3,13 +3,14 @@
 use super::{LocalNode, objects};
 use crate::client::diagnosis::check::resolution::{self, Expected};
 use crate::client::diagnosis::check::{Section, nodes, outside_dns, topic};
+use crate::client::diagnosis::exposure::{self, Exposure};
 use crate::client::diagnosis::findings::Finding;
 use crate::client::diagnosis::paths::{self, PathTests};
 use crate::client::diagnosis::workloads;
 use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::internal::v1::LocalDiagnosis;
 use fairlead_proto::v1::{
-    DataplaneQuery, NodeDataplane, NodeProgress, OutsideDnsQuery, ResolveQuery, Service, ServiceItem,
+    DataplaneQuery, ExposureQuery, NodeDataplane, NodeProgress, OutsideDnsQuery, ResolveQuery, Service, ServiceItem,
 };
 use fairlead_proto::view::ServiceView;
 use jiff::Timestamp;
@@ -20,7 +21,7 @@ use tokio::time::{Instant, sleep};
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The commands that hints name, and that need a user's credentials.
-const USER_COMMANDS: [&str; 5] = ["describe", "events", "trace", "network status", "network enable"];
+const USER_COMMANDS: [&str; 6] = ["describe", "events", "patch", "trace", "network status", "network enable"];
 
 /// What the agent has said about itself, and about the name and the paths of a Service.
 pub(super) struct Examination {
@@ -45,6 +46,7 @@ pub async fn sections(local: &LocalNode) -> Vec<Section> {
             // A node does not know the Services' selectors, so it blames no Service's outage on a workload.
             sections.extend(workloads::section(&local.inactive_workloads().await, std::iter::empty()));
             sections.extend((!traffic.is_empty()).then(|| Section::new("traffic", traffic)));
+            sections.extend(check_exposure(local, &items).await);
         }
     }
     let is_unserved =
@@ -93,6 +95,22 @@ pub(super) async fn examine(
     }
     let tests = PathTests::new(test.map(|it| vec![NodeDataplane { node: node.name.clone(), answer: it.answer }]));
     Ok(Examination { node, findings, tests })
+}
+
+async fn check_exposure(local: &LocalNode, items: &[ServiceItem]) -> Option<Section> {
+    let services: Vec<Service> = items.iter().map(objects::service).collect();
+    let private: Vec<&Service> = services.iter().filter(|it| exposure::has_only_private_addresses(it)).collect();
+    let query = exposure::private_services_query(&private)?;
+    Some(judge_exposure(local, query).await.check_private_services(&private))
+}
+
+/// Asks the agent who reaches Services from outside at this node.
+pub(super) async fn judge_exposure(local: &LocalNode, query: ExposureQuery) -> Exposure {
+    let request = exposure::request(query);
+    let query =
+        DataplaneQuery { exposure: request.exposure, only_ejections: request.only_ejections, ..Default::default() };
+    let response = local.ask(query).await;
+    Exposure::new(response.map(|it| vec![NodeDataplane { node: local.name.clone(), answer: it.answer }]), [])
 }
 
 async fn wait_for_connection(local: &LocalNode) -> Result<(), String> {

@@ -1,11 +1,13 @@
 //! Diagnoses a Service as one node sees it.
 
-use super::check::{Examination, examine, say_where};
+use super::check::{Examination, examine, judge_exposure, say_where};
 use super::endpoints::check_endpoints;
 use super::{LocalNode, objects};
+use crate::client::diagnosis::exposure::is_exposed;
 use crate::client::diagnosis::findings::{Finding, Level};
 use crate::client::diagnosis::why::{Diagnosis, ServiceFacts};
 use crate::client::diagnosis::workloads::evaluate_with_details;
+use fairlead_proto::v1::ExposureQuery;
 use fairlead_proto::view::NamespacedName;
 use std::sync::Arc;
 
@@ -37,6 +39,12 @@ pub async fn diagnose(local: &LocalNode, facts: &mut ServiceFacts) -> Diagnosis 
                     findings.extend(of_node);
                     findings.extend(tests.evaluate_service(&objects::cluster_ip_service(&item), &[node]));
                     facts.paths = Some(Arc::new(tests));
+                    if let Some(service) = facts.service.as_ref().filter(|service| is_exposed(service)) {
+                        let query = ExposureQuery { services: vec![facts.path()], ..ExposureQuery::default() };
+                        let exposure = judge_exposure(local, query).await;
+                        findings.extend(exposure.explain(service));
+                        facts.exposure = Some(Arc::new(exposure));
+                    }
                 }
             }
         }

@@ -9,7 +9,7 @@ use crate::client::diagnosis::check::{
     render_sections, service_facts, tolerate_service_faults, topic,
 };
 use crate::client::diagnosis::findings::{Finding, Level, TextOrJson};
-use crate::client::diagnosis::{app_label, policy, workloads};
+use crate::client::diagnosis::{app_label, exposure, policy, workloads};
 use crate::client::failure::Failure;
 use crate::client::installation::preflight::{self, Preview};
 use crate::client::local::{self, LocalNode};
@@ -19,7 +19,7 @@ use crate::options::service_cidr::{configured_service_cidr, service_cidr};
 use clap::builder::FalseyValueParser;
 use clap::{Args, ValueEnum};
 use fairlead_proto::model::workload::internal::is_failure;
-use fairlead_proto::v1::{Service, StatusResponse};
+use fairlead_proto::v1::{NodeProgress, Service, StatusResponse};
 use fairlead_server::machine::ranges::Cidrs;
 use fairlead_server::machine::version::POLICY_VERSION;
 use serde_json::{Value, json};
@@ -95,6 +95,15 @@ async fn check_policies(servers: &ServerPool) -> Option<Section> {
         }
     };
     (!findings.is_empty()).then(|| Section::new("network policies", findings))
+}
+
+/// Looks for Services with private addresses that are open on public ones.
+async fn check_exposure(servers: &ServerPool, services: &[Service], nodes: &[NodeProgress]) -> Option<Section> {
+    let private: Vec<&Service> = services.iter().filter(|it| exposure::has_only_private_addresses(it)).collect();
+    let request = exposure::request(exposure::private_services_query(&private)?);
+    // A node that is not live has a finding of its own.
+    let judged = node_facts::judge_exposure(servers, request, nodes.iter().filter(|node| node.live)).await;
+    Some(judged.check_private_services(&private))
 }
 
 /// Returns the sections on workloads and on endpoints. A Service whose copies have failed is only in the first.
@@ -193,7 +202,7 @@ fn service_range(
 async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Value>), Failure> {
     let servers = global.session()?.servers;
     let initial_status = servers.status_from_majority().await?;
-    let revision = initial_status.revision;
+    let (revision, initial_nodes) = (initial_status.revision, initial_status.nodes.clone());
     let mut sections = cluster::evaluate(&cluster_facts::collect(global, &servers, initial_status).await?);
     // The checks must also run without a quorum.
     let servers = servers.with_stale_reads();
@@ -205,12 +214,17 @@ async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Valu
     // Ignore a timeout or a missing leader: the node checks below report any remaining lag.
     let _ = servers.wait_programmed(revision.max(listed_revision.unwrap_or(0)), PROGRAMMED_TIMEOUT).await;
     let backends = async { service_facts::collect_backends(&servers, listed.as_ref()?).await };
-    let (inspection, tests, backends) =
-        tokio::join!(node_facts::inspect(&servers, true), node_facts::test_paths(&servers, None), backends);
+    let (inspection, tests, backends, exposure) = tokio::join!(
+        node_facts::inspect(&servers, true),
+        node_facts::test_paths(&servers, None),
+        backends,
+        check_exposure(&servers, services, &initial_nodes)
+    );
     let ((dataplanes, expected), status) = (inspection?, servers.status().await?);
     sections.extend(check_backends(&servers, services, &backends).await);
     sections.extend(app_label::section(service_facts::find_left_out(&servers, services).await));
     sections.extend(addresses::evaluate(services.iter()));
+    sections.extend(exposure);
     let traffic = tests.evaluate_cluster(&services.iter().collect::<Vec<_>>(), &status.nodes);
     sections.extend((!traffic.is_empty()).then(|| Section::new("traffic", traffic)));
     let outside = crate::client::diagnosis::check::conditions::check_pod_network(&status.nodes);

@@ -2,8 +2,9 @@
 
 use crate::client::Session;
 use crate::client::diagnosis::check::addresses::{PROBING_POLL_INTERVAL, PROBING_TIMEOUT, is_probing};
-use crate::client::diagnosis::check::node_facts::{PROGRAMMED_TIMEOUT, test_paths};
-use crate::client::diagnosis::findings::{Finding, TextOrJson, any_wrong};
+use crate::client::diagnosis::check::node_facts::{PROGRAMMED_TIMEOUT, judge_exposure, test_paths};
+use crate::client::diagnosis::exposure::{self, Exposure, is_exposed};
+use crate::client::diagnosis::findings::{Finding, Level, TextOrJson, any_wrong};
 use crate::client::diagnosis::policy;
 use crate::client::diagnosis::why::nodes::outage;
 use crate::client::diagnosis::why::{Diagnosis, ServiceFacts, diagnose_missing_quorum, diagnose_service};
@@ -20,8 +21,8 @@ use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
 use fairlead_proto::model::traffic::MAX_WINDOW_SECONDS;
 use fairlead_proto::v1::{
-    DataplaneRequest, ExplainPolicyRequest, GetTrafficRequest, Kind, ListDenialsRequest, Object, PolicyTarget,
-    ResolveQuery, Service, TrafficReport,
+    DataplaneRequest, ExplainPolicyRequest, ExposureQuery, GetTrafficRequest, Kind, ListDenialsRequest, Object,
+    PolicyTarget, ResolveQuery, Service, TrafficReport,
 };
 use serde_json::{Value, json};
 use std::net::{IpAddr, SocketAddr};
@@ -37,7 +38,7 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 pub struct WhyArgs {
     /// Service to diagnose, as NAME or NAMESPACE/NAME
     service: String,
-    /// Also say which NetworkPolicies allow or deny this client: a pod as NAMESPACE/NAME, a node name or an IP address
+    /// Also say which NetworkPolicies and firewall rules allow or deny this client: a pod as NAMESPACE/NAME, a node name or an IP address
     #[arg(long, value_name = "CLIENT")]
     from: Option<String>,
     /// Output format
@@ -62,6 +63,12 @@ pub async fn run(global: &GlobalOptions, args: &WhyArgs) -> Result<(), Failure> 
     } else {
         let session = global.session()?;
         let (facts, mut diagnosis) = diagnose(&session, named(&session.namespace)).await?;
+        if let Some(finding) = examine_firewalls(&session, &facts, args.from.as_deref()).await {
+            if finding.level == Level::Wrong && !any_wrong(diagnosis.findings.iter()) {
+                diagnosis.next_command.clone_from(&finding.hint);
+            }
+            diagnosis.findings.push(finding);
+        }
         examine_policies(&session, &facts, args.from.as_deref(), &mut diagnosis).await?;
         (facts, diagnosis)
     };
@@ -85,6 +92,22 @@ async fn diagnose(session: &Session, mut facts: ServiceFacts) -> Result<(Service
         Err(reason) => diagnose_missing_quorum(&reason),
     };
     Ok((facts, diagnosis))
+}
+
+/// Asks the nodes who gets in from outside or, with a `client`, whether that one does.
+async fn ask_exposure(session: &Session, facts: &ServiceFacts, client: Option<IpAddr>) -> Option<Exposure> {
+    if !facts.service.as_ref().is_some_and(is_exposed) || facts.hidden_nodes.is_some() {
+        return None;
+    }
+    let client = client.map(|address| address.to_string()).unwrap_or_default();
+    let query = ExposureQuery { services: vec![facts.path()], client, ..ExposureQuery::default() };
+    Some(judge_exposure(&session.servers, exposure::request(query), &facts.nodes).await)
+}
+
+/// Says where the hosts' firewalls stop `client`, if that is an address outside the cluster.
+async fn examine_firewalls(session: &Session, facts: &ServiceFacts, client: Option<&str>) -> Option<Finding> {
+    let client: IpAddr = client?.parse().ok()?;
+    ask_exposure(session, facts, Some(client)).await?.explain_client(facts.service.as_ref()?, client)
 }
 
 /// Adds what the NetworkPolicies mean for the Service.
@@ -212,7 +235,9 @@ async fn collect_facts(session: &Session, mut facts: ServiceFacts) -> Result<Ser
     let request = DataplaneRequest { diff: true, resolve: Some(resolve), ..DataplaneRequest::default() };
     let is_alias = facts.service.iter().flat_map(|service| &service.spec).any(|spec| spec.is_external_name());
     let tests = async { if is_alias { None } else { Some(test_paths(&session.servers, Some(facts.path())).await) } };
-    let (responses, tests) = tokio::join!(session.servers.dataplane(request), tests);
+    let (responses, tests, exposure) =
+        tokio::join!(session.servers.dataplane(request), tests, ask_exposure(session, &facts, None));
+    facts.exposure = exposure.map(Arc::new);
     facts.paths = tests.map(Arc::new);
     // The drift of a node that returns no diff stays unknown. Its progress in `facts.nodes` shows the problem.
     for node in responses?.nodes {
@@ -255,6 +280,7 @@ fn to_json(facts: &ServiceFacts, diagnosis: &Diagnosis) -> Value {
         "service": facts.name,
         "works": !any_wrong(diagnosis.findings.iter()),
         "trafficTested": facts.paths.as_ref().is_some_and(|tests| tests.was_tested(&facts.path())),
+        "exposure": facts.exposure.as_ref().map(|exposure| exposure.to_json(&facts.path())),
         "findings": diagnosis.findings.iter().map(|finding| finding.to_json()).collect::<Vec<_>>(),
         "next": diagnosis.next_command,
     })

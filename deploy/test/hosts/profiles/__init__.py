@@ -8,6 +8,7 @@ from deploy.test.hosts.profiles import (  # noqa: F401
     counters,
     crashes,
     distributions,
+    exposure,
     firewalls,
     links,
     networks,

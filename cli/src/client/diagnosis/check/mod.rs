@@ -48,6 +48,7 @@ topics! {
     DNS = "dns",
     DRIFT = "drift",
     ENDPOINTS = "endpoints",
+    EXPOSURE = "exposure",
     FILES = "open-files",
     FORWARDING = "forwarding",
     FSYNC = "fsync",

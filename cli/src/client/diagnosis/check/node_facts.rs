@@ -3,6 +3,7 @@
 
 use crate::client::connect::ServerPool;
 use crate::client::diagnosis::check::resolution::Expected;
+use crate::client::diagnosis::exposure::Exposure;
 use crate::client::diagnosis::paths::{self, PathTests};
 use crate::client::diagnosis::why::nodes::outage;
 use crate::client::failure::Failure;
@@ -46,6 +47,16 @@ pub async fn inspect(
 pub async fn test_paths(servers: &ServerPool, service: Option<String>) -> PathTests {
     let response = servers.dataplane(paths::request(service)).await;
     PathTests::new(response.map(|response| response.nodes).map_err(|failure| failure.text()))
+}
+
+/// Sends a `request` for who reaches Services from outside. Each of `nodes` should answer.
+pub async fn judge_exposure<'a>(
+    servers: &ServerPool,
+    request: DataplaneRequest,
+    nodes: impl IntoIterator<Item = &'a NodeProgress>,
+) -> Exposure {
+    let response = servers.dataplane(request).await;
+    Exposure::new(response.map(|response| response.nodes).map_err(|failure| failure.text_without_prefix()), nodes)
 }
 
 /// Chooses the Service whose name the nodes resolve: `kubernetes`, or else the first one with a ClusterIP.

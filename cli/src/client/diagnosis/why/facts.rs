@@ -1,5 +1,6 @@
 //! The cluster state that a diagnosis is made from.
 
+use crate::client::diagnosis::exposure::Exposure;
 use crate::client::diagnosis::paths::PathTests;
 use fairlead_proto::v1::{
     DataplaneAnswer, Endpoints, InactiveWorkload, NodeProgress, Pod, Service, TrafficReport, WaitProgrammedResponse,
@@ -42,6 +43,8 @@ pub struct ServiceFacts {
     pub responses: BTreeMap<String, DataplaneAnswer>,
     /// The results of the nodes' test connections, if the nodes were asked.
     pub paths: Option<Arc<PathTests>>,
+    /// Who gets in from outside, if the nodes were asked.
+    pub exposure: Option<Arc<Exposure>>,
     /// The connections of the Service's clients in the last minute, if the servers can tell.
     pub clients: Option<Arc<TrafficReport>>,
     /// The endpoints of a headless Service after the nodes resolved its name.

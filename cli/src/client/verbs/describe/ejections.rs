@@ -15,7 +15,7 @@ impl NodeEjections {
     /// Adds the ejected endpoints of `service`, which is `namespace/name`, if there are any.
     pub async fn describe(&self, session: &Session, service: &str, description: &mut Description) {
         let fetch = || async {
-            let request = DataplaneRequest { only_ejections: true, ..DataplaneRequest::default() };
+            let request = DataplaneRequest { only_ejections: true, is_urgent: true, ..DataplaneRequest::default() };
             let nodes = session.servers.dataplane(request).await.ok()?.nodes;
             Some(nodes.into_iter().filter_map(|node| Some((node.node, node.answer?))).collect())
         };

@@ -1,9 +1,10 @@
 //! The `describe` command: shows objects in detail, with fields in kubectl's order. It adds recent events and, for a
-//! Service, how many nodes have programmed it and which endpoints they have ejected.
+//! Service, how many nodes have programmed it, which endpoints they have ejected, and who gets in from outside.
 
 mod addresses;
 mod ejections;
 mod endpoints;
+mod exposure;
 mod hosts;
 mod records;
 mod workloads;
@@ -22,6 +23,7 @@ use crate::client::targets::Targets;
 use crate::options::GlobalOptions;
 use clap::{ArgAction, Args};
 use ejections::NodeEjections;
+use exposure::Exposures;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::Kind;
 use jiff::Timestamp;
@@ -96,8 +98,9 @@ pub async fn run(global: &GlobalOptions, args: &DescribeArgs) -> Result<(), Fail
         eprintln!("No resources found{namespace_suffix}");
     }
     let (mut descriptions, ejections) = (Vec::new(), NodeEjections::default());
+    let exposures = Exposures::new(&selected.objects);
     for object in &selected.objects {
-        descriptions.push(describe(&session, object, &ejections, args.show_events).await?.render());
+        descriptions.push(describe(&session, object, &ejections, &exposures, args.show_events).await?.render());
     }
     print(&descriptions.join("\n\n"))?;
     Failure::combine(selected.failures)
@@ -107,12 +110,19 @@ async fn describe(
     session: &Session,
     object: &DisplayObject,
     ejections: &NodeEjections,
+    exposures: &Exposures<'_>,
     with_events: bool,
 ) -> Result<Description, Failure> {
     let value = &object.value;
     let mut description = Description::default();
     match object.resource.kind {
-        Kind::Service => describe_service(session, value, ejections, &mut description).await?,
+        Kind::Service => {
+            // Both may wait for a node that does not answer.
+            let fields = describe_service(session, value, ejections, &mut description);
+            let (result, exposure) = tokio::join!(fields, exposures.describe(session, value));
+            result?;
+            exposure.iter().for_each(|line| description.line(line));
+        }
         Kind::AddressPool => addresses::describe_pool(session, value, &mut description).await,
         Kind::Pod => hosts::describe_pod(value, &mut description),
         Kind::Node => hosts::describe_node(session, value, &mut description).await?,
