@@ -134,7 +134,8 @@ fn parse_request(input: &[u8]) -> Option<Request<Body>> {
     let may_block = ["watch", "resourceVersion", "%"]
         .iter()
         .any(|fragment| target.split('?').nth(1).is_some_and(|query| query.contains(fragment)));
-    if may_block {
+    // A fragment would swallow the dry-run parameter that is appended below.
+    if may_block || target.contains('#') {
         return None;
     }
     let method = Method::from_bytes(method.as_bytes()).ok()?;
