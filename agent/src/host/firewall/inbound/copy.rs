@@ -212,8 +212,12 @@ fn applies(rule: &Rule, path: &Path) -> bool {
     }
     // In DOCKER-USER, a rule for a client or port of the containers covers Services too, wherever their endpoints are.
     let names_client_or_port = rule.subjects.contains(&Subject::Client) || rule.subjects.contains(&Subject::Port);
-    let accepts_known_connections = rule.verdict == Verdict::Accept && rule.excluded_states.contains(&State::New);
-    (path.is_below_docker_user && names_client_or_port) || accepts_known_connections
+    if path.is_below_docker_user && names_client_or_port {
+        return true;
+    }
+    // A client that may be forwarded somewhere is not banned by a denial that follows.
+    let is_selective = !rule.subjects.is_empty() || rule.excluded_states.contains(&State::New);
+    matches!(path.purpose, Purpose::Denials(_)) && rule.verdict == Verdict::Accept && is_selective
 }
 
 fn is_accept_copied(purpose: Purpose, subjects: &Subjects) -> bool {

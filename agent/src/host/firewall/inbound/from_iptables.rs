@@ -69,6 +69,8 @@ fn rule(words: &[&str], chains: &BTreeSet<&str>) -> Option<Rule> {
     for group in conditions.chunk_by(|_, next| next.name != "-m") {
         add_group(&mut rule, group)?;
     }
+    // A quoted value may span lines, which iptables-restore would take for two rules.
+    rule.is_unsupported |= rule.matches.contains('\n');
     rule.verdict = match target.first().map(|target| (target.name, target.value())) {
         Some(("-g", chain)) => Verdict::Goto(chain.to_owned()),
         Some((_, "ACCEPT")) => Verdict::Accept,
@@ -124,7 +126,6 @@ fn add_group(rule: &mut Rule, group: &[Setting<'_>]) -> Option<()> {
             "-p" if !is_negated && !has_service_protocol(value) => return None,
             "-i" if value == "lo" && !is_negated => return None,
             "-i" if value == "lo" => continue,
-            "-o" if is_negated => return None,
             "-o" => {
                 rule.names_outgoing_interface = true;
                 continue;

@@ -195,6 +195,6 @@ fn condition(error: Option<&str>, unsupported: &[String]) -> Option<HostConditio
     }
     let first = unsupported.first()?;
     let message = format!("{first} has a rule that cannot be applied to Services, so their clients skip it");
-    let fix = "write the rule without named objects, maps and iptables extensions";
+    let fix = "write the rule without named objects, quotas, maps and iptables extensions";
     Some(conditions::failing(FIREWALL_APPLIES, "UnsupportedRule", &message, fix))
 }

@@ -137,7 +137,6 @@ fn add_clause(rule: &mut Rule, clause: &[&str], copy_set: &mut CopySet<'_>) -> O
         ["fib", "daddr", ..] if clause.contains(&"type") => {}
         ["ct", "state", ..] if is_literal => rule.require_state(value, is_negated),
         ["ct", "status", ..] if value == "dnat" && is_literal => rule.is_translated = Some(!is_negated),
-        ["oif" | "oifname" | "oifgroup" | "oiftype", ..] if is_negated => return None,
         ["oif" | "oifname" | "oifgroup" | "oiftype", ..] => rule.names_outgoing_interface = true,
         _ => add_copied_clause(rule, clause, copy_set)?,
     }
@@ -149,12 +148,13 @@ fn add_copied_clause(rule: &mut Rule, clause: &[&str], copy_set: &mut CopySet<'_
     if clause[0] != "fib" && has(&["oif", "oifname", "oifgroup", "rt", "flow", "synproxy", "queue"]) {
         return None;
     }
-    // These are named objects, and the iptables extensions that nft can list but not load.
-    rule.is_unsupported |= has(&["name", "xt"]) || clause.iter().any(|word| word.starts_with('#'));
+    // These are named objects, state that a copy would not share, and iptables extensions that nft cannot load.
+    rule.is_unsupported |= has(&["name", "quota", "last", "xt"]) || clause.iter().any(|word| word.starts_with('#'));
 
     let mut words = Vec::new();
     let mut previous = "";
-    for &word in clause {
+    // A counter would make the copy look changed to its keeper.
+    for &word in clause.iter().filter(|word| **word != "counter") {
         let set_use = if matches!(previous, "add" | "update" | "delete") { SetUse::Write } else { SetUse::Read };
         // A name with commas is a position in a header, such as `@th,16,16`.
         match word.strip_prefix('@').filter(|name| !name.contains(',')).map(|name| copy_set(name, set_use)) {

@@ -132,7 +132,7 @@ impl Syntax for Nftables {
     fn rule(&self, matches: &str, action: &Action) -> String {
         let statement = match action {
             Action::Continue => String::new(),
-            Action::Drop => "counter drop".to_owned(),
+            Action::Drop => "drop".to_owned(),
             Action::Return => "return".to_owned(),
             Action::Jump(chain) => format!("jump {chain}"),
             Action::Goto(chain) => format!("goto {chain}"),
