@@ -92,13 +92,16 @@ pub(super) fn host_table(layout: &Layout) -> Table {
         let sees_containers = hook != "output";
         let has_egress = (sees_users && layout.restricts_users) || (sees_containers && layout.restricts_addresses);
         for (direction, stage) in enforcement.directions(has_egress) {
-            // This is the only rule that an open TCP connection pays for.
             let is_open = match direction {
                 "egress" => IS_LATER_SEGMENT.to_owned(),
-                _ => format!("{IS_LATER_SEGMENT} ct state established {}", is_unwatched()),
+                _ => format!("{IS_LATER_SEGMENT} ct state == established {}", is_unwatched()),
             };
-            let mut rules =
-                vec![format!("{is_open} accept"), format!("ct state established,related jump tracked-{direction}")];
+            // An open TCP connection pays only for the first two rules, and half of its packets only for the cheaper one.
+            let mut rules = vec![
+                "ct direction reply accept".to_owned(),
+                format!("{is_open} accept"),
+                format!("ct state established,related jump tracked-{direction}"),
+            ];
             if hook == arrival.hook {
                 // It was judged on its way out, where its user was known.
                 rules.push("iif \"lo\" accept".to_owned());
@@ -144,7 +147,6 @@ pub(super) fn is_unwatched() -> String {
 /// address and port may be another user's or another container's.
 fn tracked_chains() -> [TableChain; 2] {
     let common = [
-        "ct direction reply accept".to_owned(),
         format!("meta l4proto != {POLICY_PROTOCOLS} accept"),
         // A conntrack helper has announced it, as for FTP's data.
         "ct status expected accept".to_owned(),
@@ -236,34 +238,54 @@ fn denial_chain(direction: Direction, is_audited: bool) -> TableChain {
     TableChain::regular(&name, rules)
 }
 
+/// A UDP or SCTP flow that has crossed a bridge. A bridge has no connection tracking, so a set admits its replies.
+struct BridgedFlow {
+    ip: &'static str,
+    /// The packet's fields that have each end's address and port.
+    client: (&'static str, &'static str),
+    server: (&'static str, &'static str),
+}
+
+impl BridgedFlow {
+    /// A container that inherits an address has another bridge port, and so inherits no flow. Each port needs a key of its
+    /// own, because `nft` cannot list a type with more than five fields.
+    fn keys(&self) -> [String; 2] {
+        let end = |(address, port)| format!("{} {address} . th {port}", self.ip);
+        ["iif", "oif"].map(|port| format!("{port} | {INTERFACE_FLAG} . {} . {}", end(self.client), end(self.server)))
+    }
+
+    fn is_known(&self) -> String {
+        self.keys().map(|key| format!("{key} @{}-flows", self.ip)).join(" ")
+    }
+
+    fn update(&self) -> String {
+        self.keys().map(|key| format!("update @{}-flows {{ {key} }}", self.ip)).join(" ")
+    }
+}
+
 /// Returns the fixed part of the `bridge` table. It guards the addresses of pods, and judges what crosses a bridge
 /// unseen by the host's table.
 pub(super) fn bridge_table(layout: &Layout) -> Table {
     let mut sets: Vec<Set> = DenialSet::all().map(DenialSet::declare).collect();
     let mut chains = vec![guard_chain(Direction::Egress), guard_chain(Direction::Ingress)];
 
-    // A bridge has no connection tracking, so the table remembers the UDP and SCTP flows that have passed, to admit their
-    // replies. A container that inherits an address has another bridge port, and so inherits no flow.
-    let sender = |ip: &str| format!("iif | {INTERFACE_FLAG} . {ip} saddr . th sport");
-    let receiver = |ip: &str| format!("oif | {INTERFACE_FLAG} . {ip} daddr . th dport");
-    let flow = |ip: &str| format!("{} . {}", sender(ip), receiver(ip));
-    let reply = |ip: &str| format!("{} . {}", receiver(ip), sender(ip));
     let mut exemptions =
         Vec::from(["ip frag-off & 0x1fff != 0 accept", "frag frag-off != 0 accept"].map(str::to_owned));
     let mut remember = vec!["meta l4proto != { udp, sctp } accept".to_owned()];
     for &family in &layout.bridged_families {
         let (ip, address) = (family_name(family), address_type(family));
-        let end = format!("iface_index . {address} . inet_service");
-        let key = format!("type {end} . {end};");
+        let key = format!("type iface_index . {address} . inet_service . {address} . inet_service;");
         sets.push(Set::dynamic(
             &format!("{ip}-flows"),
-            &format!("{key} size 65535; flags dynamic,timeout; timeout 2m;"),
+            &format!("{key} size 131072; flags dynamic,timeout; timeout 2m;"),
         ));
-        exemptions.push(format!("meta l4proto != tcp {} @{ip}-flows accept", reply(ip)));
-        exemptions.push(format!("{IS_IN_ASSOCIATION} {} @{ip}-flows accept", flow(ip)));
-        remember.push(format!("{0} @{ip}-flows update @{ip}-flows {{ {0} }} accept", reply(ip)));
+        let flow = BridgedFlow { ip, client: ("saddr", "sport"), server: ("daddr", "dport") };
+        let answered = BridgedFlow { ip, client: flow.server, server: flow.client };
+        exemptions.push(format!("meta l4proto != tcp {} accept", answered.is_known()));
+        exemptions.push(format!("{IS_IN_ASSOCIATION} {} accept", flow.is_known()));
+        remember.push(format!("{} {} accept", answered.is_known(), answered.update()));
         for side in ["saddr", "daddr"] {
-            remember.push(format!("{ip} {side} @local-{ip}-addresses update @{ip}-flows {{ {} }} accept", flow(ip)));
+            remember.push(format!("{ip} {side} @local-{ip}-addresses {} accept", flow.update()));
         }
     }
     if !layout.bridged_families.is_empty() {

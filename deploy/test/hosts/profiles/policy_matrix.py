@@ -115,6 +115,11 @@ def deny_known_flows(cluster: PolicyCluster, attempts: list[Attempt]) -> None:
             cluster.set_policies(*(policy_manifest(f"{name}/all", **{direction: rules}) for name in NAMESPACES))
             problems = cluster.differences(tried, lambda _, is_allowed=is_allowed: is_allowed)
             cluster.case.expect(f"the same ports, {direction} {'allowed' if is_allowed else 'denied'}", problems)
+    saved = cluster.case.n1.run("nft", "list table bridge fairlead-policy").stdout
+    checked = cluster.case.n1.run(
+        "nft", "--check", "-f", "-", stdin=saved.replace("fairlead-policy", "copy"), check=False
+    )
+    cluster.case.expect("a saved table with flows loads", [checked.output] if checked.returncode else [])
 
 
 def take_remembered_ports(cluster: PolicyCluster, denied: list[Attempt]) -> None:
