@@ -226,15 +226,19 @@ impl Ruleset {
     /// Names a rule of a forward chain that may stop `packet`. Returns `None` only if it certainly passes those chains.
     pub(crate) fn possible_forward_blocker(&self, packet: &Packet) -> Option<String> {
         let mut budget = MAX_STEPS;
-        self.base_chains(&[Stage::Forward], packet).into_iter().find_map(|entry @ Entry { table, chain, base }| {
-            let facts = Facts { packet, base, maybe_untracked: false, is_untracked: false, from_host: false };
-            let mut outcome = self.walk(entry, facts, &mut budget);
-            outcome.last_drop = outcome.first_risk;
-            if outcome.may_drop || outcome.first_risk.is_some() {
-                return Some(Blocked { table, chain, base, outcome: &outcome, packet }.description());
-            }
-            outcome.is_incomplete.then(|| "a forward chain that is too long or too deep".to_owned())
-        })
+        let chains = self.base_chains(&[Stage::Forward], packet).into_iter();
+        // Fairlead's own tables have sets too, and confine nothing.
+        chains.filter(|entry| !entry.table.name.starts_with("fairlead-")).find_map(
+            |entry @ Entry { table, chain, base }| {
+                let facts = Facts { packet, base, maybe_untracked: false, is_untracked: false, from_host: false };
+                let mut outcome = self.walk(entry, facts, &mut budget);
+                outcome.last_drop = outcome.first_risk;
+                if outcome.may_drop || outcome.first_risk.is_some() {
+                    return Some(Blocked { table, chain, base, outcome: &outcome, packet }.description());
+                }
+                outcome.is_incomplete.then(|| "a forward chain that is too long or too deep".to_owned())
+            },
+        )
     }
 
     /// Returns whether `packet` certainly passes `hook` if it is not tracked.

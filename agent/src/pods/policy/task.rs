@@ -10,7 +10,7 @@ use crate::kernel::keeper::remove_tables;
 use crate::kernel::linux::may_rewrite_headers;
 use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::runtime::last_error::LastError;
-use fairlead_proto::v1::{DenialReport, PolicyPod, PolicyReport};
+use fairlead_proto::v1::{DenialQuery, DenialReport, PolicyPod, PolicyReport};
 use fairlead_proto::view::PolicyView;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, watch};
@@ -113,11 +113,7 @@ impl Task {
                 _ = self.views.changed() => {}
                 () = active.observer.changed() => {}
                 () = sleep_until(active.check_at.into()) => {}
-                Some((query, reply)) = self.queries.recv() => {
-                    active.enforcer.read_denials();
-                    let report = active.enforcer.history.report(&query, Instant::now());
-                    drop(reply.send(DenialReport { stamps_lost_from: active.enforcer.read_lost_stamps(), ..report }));
-                }
+                Some((query, reply)) = self.queries.recv() => drop(reply.send(answer(&mut active.enforcer, &query))),
             }
         }
     }
@@ -225,4 +221,12 @@ impl Task {
             None => {}
         }
     }
+}
+
+fn answer(enforcer: &mut Enforcer, query: &DenialQuery) -> DenialReport {
+    if query.lost_stamps {
+        return DenialReport { stamps_lost_from: enforcer.read_lost_stamps(), ..DenialReport::default() };
+    }
+    enforcer.read_denials();
+    enforcer.history.report(query, Instant::now())
 }

@@ -11,7 +11,7 @@ from deploy.test.hosts.case import DATABASE_PORT, REMOTE_PORT, HostCase, only
 from deploy.test.hosts.catalog import profile, with_newer_engines
 from deploy.test.hosts.engines import CONTAINER_PORT, Docker, Podman
 from deploy.test.hosts.profiles.containers import SECOND_NETWORK, start_cluster, start_engine
-from deploy.test.hosts.profiles.pod_network import missing, start
+from deploy.test.hosts.profiles.pod_network import expect_no_doubt, missing, start
 from deploy.test.hosts.traffic import flows
 
 INTERNAL_NETWORK = Subnet("172.31.0.0/24")
@@ -74,7 +74,7 @@ def confined(case, engine_type):
 def warn_of_uncertain_rule(case: HostCase, chain: str, address: str) -> None:
     """The agent cannot evaluate a rate limit, so it must say that node-local DNS gets around the rule."""
     rule, reason = f"{chain} -s {address} -m limit --limit 1000/second -j DROP", "ConfinementUncertain"
-    case.expect("no rule is in doubt", [line for line in case.report("check").stdout.splitlines() if reason in line])
+    expect_no_doubt(case)
     case.n1.shell(f"iptables -I {rule}")
     case.eventually("check warns of a rule that it cannot judge", lambda: missing(reason, case.report("check")))
     case.n1.shell(f"iptables -D {rule}")

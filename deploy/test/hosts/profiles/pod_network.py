@@ -16,7 +16,7 @@ from deploy.harness.objects import DEFAULT_NAMESPACE, SERVICE_PORT, service_mani
 from deploy.harness.suite import MODES, NO_NFTABLES
 from deploy.harness.system import run
 from deploy.test.hosts import host_state, node_dns
-from deploy.test.hosts.case import INTERNET, LAN, SSH_PORT, only
+from deploy.test.hosts.case import INTERNET, LAN, SSH_PORT, HostCase, only
 from deploy.test.hosts.catalog import in_debian_kernel, profile, with_conda, with_newer_engines
 from deploy.test.hosts.engines import CONTAINER_PORT, IMAGE, Docker, Podman, labels
 from deploy.test.hosts.pods import CONDITION, Pods, address_of, create_network
@@ -172,6 +172,7 @@ def every_path(case, engine, firewall=None):
     pods.set_transport("vxlan", "fairlead-vxlan")
     pods.expect_working("VXLAN", balanced)
     expect_closed_tunnel(pods)
+    expect_no_doubt(case)
     traced = case.cluster.cli("trace", "n1", "default/far:80").stdout
     case.expect("trace names the tunnel", [] if "on node n2" in traced and "VXLAN" in traced else [traced])
     pods.finish()
@@ -277,6 +278,11 @@ def spare_node_behind_nat(pods: Pods) -> None:
     case.expect_exit("but not behind NAT", 0, "check")
     case.expect_exit("nor for why", 0, "why", "open")
     case.lan.shell("nft delete table bridge nat")
+
+
+def expect_no_doubt(case: HostCase) -> None:
+    lines = case.report("check").stdout.splitlines()
+    case.expect("no rule is in doubt", [line for line in lines if "ConfinementUncertain" in line])
 
 
 def missing(text, result):

@@ -63,8 +63,8 @@ impl policies_server::Policies for ClusterService {
         if nodes.is_empty() {
             return Ok(status);
         }
-        // Only the lost stamps are wanted, so the query covers as few denials as it can.
-        let denials = Some(DenialQuery { since_seconds: 1, ..DenialQuery::default() });
+        // The short period keeps an older agent's answer small.
+        let denials = Some(DenialQuery { lost_stamps: true, since_seconds: 1, ..DenialQuery::default() });
         let answers =
             self.query_nodes(DataplaneRequest { denials, only_ejections: true, ..Default::default() }).await?;
         add_answers(nodes, &answers.get_ref().nodes);
@@ -96,7 +96,7 @@ impl policies_server::Policies for ClusterService {
         if state.policy_mode() == PolicyMode::Off {
             return Ok(Response::new(DenialReport::default()));
         }
-        let denials = Some(DenialQuery { namespaces, since_seconds: request.since_seconds });
+        let denials = Some(DenialQuery { namespaces, since_seconds: request.since_seconds, lost_stamps: false });
         // Older agents ignore the query. With `only_ejections` they answer at no cost.
         let answers =
             self.query_nodes(DataplaneRequest { denials, only_ejections: true, ..Default::default() }).await?;
