@@ -1,5 +1,7 @@
 //! What only Fairlead's own crates need. It is not offered to other programs, and can change in any release.
 
+pub use crate::host::ruleset::advice::{Advice, Advisor, display_network};
+pub use crate::host::ruleset::audience::Audience;
 pub use crate::pods::workload::containers::lookup::{FoundContainer, Reach, ReachablePort};
 pub use crate::pods::workload::restart::protocol as restart;
 pub use crate::pods::workload::spec::compact_probe::parse as parse_probe;

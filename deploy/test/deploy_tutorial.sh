@@ -174,7 +174,7 @@ phase_refusals() {
   on flh2 'sed -i "s/^name = /# name = /" /etc/fairlead/server.toml'
   on flh1 'ip link add eth1 type veth peer eth2 && ip link set eth1 up && ip link set eth2 up && ip address add 10.96.5.1/24 dev eth1'
   refuses flh1 'fairlead init' "several candidate addresses" "--address 10.96.5.1  (eth1)"
-  refuses flh1 'fairlead init --address eth0' 'ufw allow 7400/tcp'
+  refuses flh1 'fairlead init --address eth0' 'ufw allow from 10.77.0.0/24 to any port 7400 proto tcp'
   refuses flh1 'fairlead init --address eth0 --open-firewall --service-cidr 10.96.0.0/16' "overlaps 10.96.5.0/24"
   on flh1 'systemd-run -q -u taken python3 -m http.server -b 10.77.0.11 53; until ss -ltn | grep -q "11:53 "; do sleep 0.1; done'
   succeeds flh1 'fairlead init --address eth0 --open-firewall --cluster-domain example.internal'
@@ -194,10 +194,10 @@ phase_refusals() {
   refuses flh3 "fairlead join --role server $node_token" "is for nodes"
   refuses flh3 "fairlead join ${node_token%?}" "cut off"
   refuses flh3 "sleep 2; $(on flh1 fairlead token create --ttl 1s --print-join-command)" expired --print-join-command
-  on flh1 'ufw delete allow 7400/tcp' > /dev/null
-  refuses flh3 "fairlead join $node_token" "no server is reachable" 'ufw allow 7400/tcp'
-  on flh1 'ufw allow 7400/tcp' > /dev/null
-  refuses flh2 "fairlead join --role server $server_token" 'firewall-cmd --permanent --zone=public --add-port=7401/tcp'
+  on flh1 'ufw delete allow from 10.77.0.0/24 to any port 7400 proto tcp' > /dev/null
+  refuses flh3 "fairlead join $node_token" "no server is reachable" 'fairlead join --admit node=10.77.0.13'
+  on flh1 'ufw allow from 10.77.0.0/24 to any port 7400 proto tcp' > /dev/null
+  refuses flh2 "fairlead join --role server $server_token" 'zone=public --add-rich-rule=.*address=10.77.0.0/24 port port=7401'
   refuses flh2 "fairlead join --role server --skip-checks $server_token" "cannot connect to port 7400"
   # The resolver is the last step before the promotion, so everything else has to be undone.
   on flh3 'mount --bind -o ro /etc/resolv.conf /etc/resolv.conf'
@@ -283,7 +283,7 @@ phase_adoption() {
   said "lose its quorum.*flh3"
   on flh3 systemctl start fairlead-server
   within 20 "flh3 does not return" on flh2 "fairlead leave --dry-run > /dev/null 2>&1"
-  succeeds flh2 'fairlead leave && ! firewall-cmd --permanent --list-ports | grep .'
+  succeeds flh2 'fairlead leave && ! firewall-cmd --permanent --list-rich-rules | grep .'
   # firewalld keeps its own copy of a zone that was ever changed.
   on flh2 'rm /etc/firewalld/zones/public.xml*'
   is_unchanged flh2 || fail "flh2 and its firewall are not as they were before"

@@ -22,6 +22,7 @@ use crate::plan::{Family, HostFacts, NodeFacts};
 use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
 use fairlead_proto::model::pod_network;
 use fairlead_proto::v1::HostCondition;
+use fairlead_proto::v1::PodTransport;
 use fairlead_proto::view::{NamespacedName, NodeView, ViewChanges};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
@@ -92,6 +93,8 @@ pub struct HostController {
     peers: Peers,
     /// The ranges of the whole pod network; empty unless this node is part of it.
     pod_network: Vec<IpNet>,
+    /// `None` unless this node is part of the pod network.
+    pod_transport: Option<PodTransport>,
     /// The internal source ranges that the agent's flags give.
     configured_cidrs: Option<Vec<IpNet>>,
     /// The Service ranges that the facts were derived for.
@@ -125,6 +128,7 @@ impl HostController {
             overlaps: Vec::new(),
             peers: Peers::default(),
             pod_network: Vec::new(),
+            pod_transport: None,
             configured_cidrs: None,
             service_cidrs: Vec::new(),
             servers: Vec::new(),
@@ -194,12 +198,14 @@ impl HostController {
         let own = view.nodes.get(&facts.node_name).and_then(pod_network::of_item).filter(|own| !own.cidrs.is_empty());
         let settings = own.and_then(|own| own.settings).unwrap_or_default();
         let pod_network = pod_network::parse_cidrs(&settings.cidrs);
+        let pod_transport = (!pod_network.is_empty()).then(|| settings.transport());
 
-        if peers != self.peers || pod_network != self.pod_network {
+        if peers != self.peers || pod_network != self.pod_network || pod_transport != self.pod_transport {
             self.facts_are_stale = true;
         }
         self.peers = peers;
         self.pod_network = pod_network;
+        self.pod_transport = pod_transport;
     }
 
     /// Returns the rules that a change of the facts invalidates. Published ports change with every container, but matter
@@ -478,7 +484,13 @@ impl HostController {
             published: self.record.published.values().flatten().copied().collect(),
             is_ipvs: self.options.is_ipvs,
         };
-        self.outputs.firewall.send_modify(|(_, current)| *current = Some(context));
+        self.outputs.firewall.send_modify(|(usage, current)| {
+            usage.nodes.clone_from(&self.peers.by_node);
+            usage.servers.clone_from(&facts.servers);
+            usage.internal_cidrs.clone_from(&facts.local_cidrs);
+            usage.pod_transport = self.pod_transport;
+            *current = Some(context);
+        });
     }
 
     /// Tells the task for bridges what the installed rules were planned for.

@@ -4,7 +4,7 @@ use crate::host::firewall::inbound::frontends::{self, Exposure, Frontend};
 use crate::plan::internal::EndpointState;
 use crate::plan::service::{Protocol, is_large, serves_dns};
 use crate::plan::{Family, NodeFacts};
-use fairlead_proto::v1::ServiceItem;
+use fairlead_proto::v1::{PodTransport, ServiceItem};
 use fairlead_proto::view::{EndpointList, NamespacedName, PersistentMap, ServiceView};
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
@@ -46,6 +46,12 @@ pub struct Usage {
     large: BTreeMap<NamespacedName, Targets>,
     /// The ranges of the cluster's pods.
     pub(super) internal_cidrs: Vec<IpNet>,
+    /// The addresses of each other node, its primary one first.
+    pub(super) nodes: Vec<Vec<IpAddr>>,
+    /// The addresses at which the agent reaches the servers.
+    pub(super) servers: Vec<SocketAddr>,
+    /// `None` unless this node is part of the pod network.
+    pub(super) pod_transport: Option<PodTransport>,
 }
 
 /// A Service's endpoints, counted by target.

@@ -90,13 +90,19 @@ impl Facts<'_> {
             Condition::Interface { side, name, is_prefix } => match self.interface(*side) {
                 Some(actual) if *is_prefix => actual.starts_with(name.as_str()).into(),
                 Some(actual) => (actual == name).into(),
-                None if self.base.stage == Stage::Forward && name == "lo" && !is_prefix => Truth::No,
+                None if self.avoids_loopback() && name == "lo" && !is_prefix => Truth::No,
                 None => Truth::Maybe,
             },
             Condition::Local(Side::From) if self.from_host => Truth::Yes,
             Condition::Local(Side::To) if !self.awaits_dnat() => self.packet.destination_is_local.into(),
             Condition::Local(_) => Truth::Maybe,
         }
+    }
+
+    /// The packet is on its way to another host or a container, whichever interface it takes.
+    fn avoids_loopback(&self) -> bool {
+        let is_sent_away = !self.packet.translated && !self.packet.destination_is_local;
+        self.base.stage == Stage::Forward || (self.base.stage == Stage::Output && is_sent_away)
     }
 
     /// The packet enters or leaves the pod network's bridge. Its connection has the mark, although it is not translated.

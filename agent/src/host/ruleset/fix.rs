@@ -1,19 +1,36 @@
-//! Names the rule that stops a packet and writes the command that lets the packet through.
+//! Names the rule that stops a packet and writes the command that lets the packet, and little else, through.
 
 use std::fmt::Write;
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use serde_json::{Value, json};
 
 use super::model::{Base, Family, Origin, Stage, TRANSLATED_MARK, Table};
 use super::walk::Outcome;
 use super::{Packet, PortOpening};
+use crate::host::firewall::inbound::frontends::is_public;
 
 /// Maximum number of characters of a foreign name in a description.
 const MAX_SHOWN: usize = 64;
 /// Keywords of nft that a program that uses netlink or JSON might choose as the name of a table or chain.
 const NFT_KEYWORDS: &str = "accept bridge chain counter ct drop fwd inet ip ip6 limit log map mark masquerade meta \
                             policy queue redirect reject rule ruleset set table tcp udp";
+
+/// Stands in a command for an address that only the user knows. No firewall accepts the command until it is replaced.
+const PLACEHOLDER: &str = "ADDRESS";
+
+/// What a fix admits.
+pub enum Scope {
+    /// The packet: from its source if that is known, and otherwise on its interface and to its address.
+    Packet,
+    /// The packet's port, from these networks.
+    From(Vec<IpNet>),
+    /// The packet's port, from a host whose address the user has to fill in.
+    FromUnknown,
+    /// Everything to this network.
+    To(IpNet),
+}
 
 /// A base chain that certainly drops a packet.
 pub struct Blocked<'a> {
@@ -22,6 +39,7 @@ pub struct Blocked<'a> {
     pub base: Base,
     pub outcome: &'a Outcome<'a>,
     pub packet: &'a Packet,
+    pub scope: &'a Scope,
 }
 
 /// A way to let a packet through one base chain.
@@ -96,21 +114,44 @@ impl Blocked<'_> {
     /// A ufw command, if the packet reaches ufw's user rules.
     fn ufw(&self) -> Option<Fix> {
         let is_user_chain = |chain: &str| chain.starts_with("ufw-user-") || chain.starts_with("ufw6-user-");
-        let (protocol, address, port) = (self.packet.protocol, self.packet.destination.ip(), self.port());
-        if !self.outcome.visited.iter().any(|chain| is_user_chain(chain)) || !matches!(protocol, "tcp" | "udp") {
+        let is_supported = matches!(self.packet.protocol, "tcp" | "udp");
+        if !self.outcome.visited.iter().any(|chain| is_user_chain(chain)) || !is_supported {
             return None;
         }
-        let denied = is_user_chain(self.culprit_chain());
-        let to = format!("to {address} port {port} proto {protocol}");
-        let (ufw, rule) = match self.base.stage {
-            Stage::Forward => ("ufw route", format!("allow {to}")),
-            Stage::Output => ("ufw", format!("allow out {to}")),
-            _ if denied => ("ufw", format!("allow {to}")),
-            _ => return Some(Fix { command: format!("ufw allow {port}/{protocol}"), opening: Some(PortOpening::Ufw) }),
+        let is_denied = is_user_chain(self.culprit_chain());
+        let ufw = if self.base.stage == Stage::Forward { "ufw route" } else { "ufw" };
+        let mut commands = Vec::new();
+        for rule in self.ufw_rules() {
+            // `prepend` does nothing if a deny rule has exactly the same matches. The plain form replaces such a rule.
+            commands.extend(is_denied.then(|| format!("{ufw} prepend {rule}")));
+            commands.push(format!("{ufw} {rule}"));
+        }
+        let is_opening = self.base.stage == Stage::Input && !is_denied;
+        Some(Fix { command: commands.join(" && "), opening: is_opening.then_some(PortOpening::Ufw) })
+    }
+
+    fn ufw_rules(&self) -> Vec<String> {
+        let packet = self.packet;
+        let mut sources = self.sources();
+        // ufw cannot tell a translated connection from one to the endpoint itself, which the Internet could then open.
+        let would_be_public =
+            packet.translated && self.base.stage == Stage::Input && is_public(packet.destination.ip());
+        if sources.is_empty() && would_be_public {
+            sources.push(PLACEHOLDER.to_owned());
+        }
+        let address = self.destination(!sources.is_empty()).unwrap_or_else(|| "any".to_owned());
+        let to = match self.scope {
+            Scope::To(_) => format!("to {address}"),
+            _ => format!("to {address} port {} proto {}", self.port(), packet.protocol),
         };
-        // `prepend` does nothing if a deny rule has exactly the same matches. The plain form replaces such a rule.
-        let command = if denied { format!("{ufw} prepend {rule} && {ufw} {rule}") } else { format!("{ufw} {rule}") };
-        Some(Fix::other(command))
+        if !sources.is_empty() {
+            return sources.iter().map(|source| format!("allow from {source} {to}")).collect();
+        }
+        vec![match (self.base.stage, self.in_interface()) {
+            (Stage::Output, _) => format!("allow out {to}"),
+            (_, Some(interface)) => format!("allow in on {interface} {to}"),
+            (_, None) => format!("allow {to}"),
+        }]
     }
 
     /// A firewalld command, if the packet reaches firewalld's zones or policies.
@@ -133,13 +174,12 @@ impl Blocked<'_> {
         if !managed || !self.outcome.visited.iter().any(dispatched) {
             return None;
         }
-        let (protocol, port) = (self.packet.protocol, self.port());
         let culprit = self.culprit_chain();
         let explicit = ["_pre", "_deny"].iter().any(|suffix| culprit.ends_with(suffix))
             || (self.base.stage == Stage::Input && culprit.contains("_policy_"));
         let mut fix = match self.firewalld_zone() {
             Some(zone) if self.base.stage == Stage::Input && !explicit => Fix {
-                command: format!("firewall-cmd --permanent --zone={zone} --add-port={port}/{protocol}"),
+                command: format!("firewall-cmd --permanent --zone={zone} {}", self.rich_rule_options()),
                 opening: Some(PortOpening::Firewalld { zone: zone.to_owned() }),
             },
             _ => Fix::other(self.firewalld_policy()),
@@ -170,16 +210,28 @@ impl Blocked<'_> {
             Stage::Output => ("fairlead-out", "HOST", "ANY"),
             Stage::Input | Stage::Prerouting => ("fairlead-in", "ANY", "HOST"),
         };
-        let (protocol, address, port) = (self.packet.protocol, self.packet.destination.ip(), self.port());
-        let family = if address.is_ipv6() { "ipv6" } else { "ipv4" };
-        let rule = format!("rule family={family} destination address={address} port port={port} protocol={protocol}");
+        let rules = self.rich_rule_options();
         let policy = format!("firewall-cmd --permanent --policy={name}");
         // Creating the policy fails if an earlier fix did so, and the other commands must still run.
         format!(
             "firewall-cmd --permanent --new-policy={name}; {policy} --set-priority=-32768 && \
              {policy} --add-ingress-zone={ingress} && {policy} --add-egress-zone={egress} && \
-             {policy} --add-rich-rule='{rule} accept'"
+             {policy} {rules}"
         )
+    }
+
+    /// The options of firewall-cmd that add one rule for each source.
+    fn rich_rule_options(&self) -> String {
+        let family = if self.packet.destination.is_ipv6() { "ipv6" } else { "ipv4" };
+        let sources = self.sources();
+        let destination = self.destination(!sources.is_empty());
+        let mut target = destination.map(|address| format!(" destination address={address}")).unwrap_or_default();
+        if !matches!(self.scope, Scope::To(_)) {
+            target += &format!(" port port={} protocol={}", self.port(), self.packet.protocol);
+        }
+        let option = |source: &str| format!("--add-rich-rule='rule family={family}{source}{target} accept'");
+        let options: Vec<_> = sources.iter().map(|source| option(&format!(" source address={source}"))).collect();
+        if options.is_empty() { option("") } else { options.join(" ") }
     }
 
     fn iptables(&self, program: &str) -> String {
@@ -214,14 +266,53 @@ impl Blocked<'_> {
         if packet.established && !self.base.may_precede_conntrack() {
             return vec![Selector::established()];
         }
-        if packet.translated {
-            // The original destination is unknown here.
-            let source = packet.source.map(|source| Selector::address("-s", "saddr", source));
-            return source.into_iter().chain([Selector::protocol(packet.protocol)]).collect();
+        let family = Family::of(packet.destination.ip());
+        let mut sources = self.sources();
+        // The original destination is unknown here, so only the source can keep the rule from opening every port.
+        if packet.translated && sources.is_empty() && self.base.stage != Stage::Output {
+            sources.push(PLACEHOLDER.to_owned());
         }
-        let remote = Some(packet.destination.ip()).filter(|_| !packet.destination_is_local);
-        let destination = remote.map(|address| Selector::address("-d", "daddr", address));
-        destination.into_iter().chain([Selector::port(packet.protocol, self.port())]).collect()
+        let mut selectors = Vec::new();
+        if sources.is_empty() {
+            selectors.extend(self.in_interface().map(Selector::in_interface));
+        } else {
+            selectors.push(Selector::addresses("-s", "saddr", family, &sources));
+        }
+        let is_to_network = matches!(self.scope, Scope::To(_));
+        if packet.translated && !is_to_network {
+            selectors.push(Selector::protocol(packet.protocol));
+            return selectors;
+        }
+        let destination = self.destination(!sources.is_empty());
+        selectors.extend(destination.map(|address| Selector::addresses("-d", "daddr", family, &[address])));
+        selectors.extend((!is_to_network).then(|| Selector::port(packet.protocol, self.port())));
+        selectors
+    }
+
+    /// The sources that the fix admits. None means any.
+    fn sources(&self) -> Vec<String> {
+        match self.scope {
+            Scope::From(networks) => networks.iter().copied().map(display_network).collect(),
+            Scope::FromUnknown => vec![PLACEHOLDER.to_owned()],
+            Scope::Packet if self.base.stage != Stage::Output => {
+                self.packet.source.iter().map(IpAddr::to_string).collect()
+            }
+            Scope::Packet | Scope::To(_) => Vec::new(),
+        }
+    }
+
+    /// The destination that the fix admits. A rule that names its sources leaves out this host's address, which may change.
+    fn destination(&self, has_sources: bool) -> Option<String> {
+        match self.scope {
+            Scope::To(network) => Some(network.to_string()),
+            _ if has_sources && self.packet.destination_is_local => None,
+            _ => Some(self.packet.destination.ip().to_string()),
+        }
+    }
+
+    /// The packet's interface, if a command can name it.
+    fn in_interface(&self) -> Option<&str> {
+        self.packet.in_interface.as_deref().filter(|name| is_identifier(name) && self.base.stage != Stage::Output)
     }
 
     fn port(&self) -> u16 {
@@ -247,11 +338,22 @@ impl Selector {
         Self::new(iptables.to_owned(), nft.to_owned(), &json!({"ct": {"key": "state"}}), &states)
     }
 
-    fn address(option: &str, field: &str, address: IpAddr) -> Self {
-        let header = Family::of(address).name();
+    fn addresses(option: &str, field: &str, family: Family, addresses: &[String]) -> Self {
+        let header = family.name();
         let left = json!({"payload": {"protocol": header, "field": field}});
-        let right = json!(address.to_string());
-        Self::new(format!("{option} {address}"), format!("{header} {field} {address}"), &left, &right)
+        let element = |text: &String| match text.parse::<IpNet>() {
+            Ok(network) => json!({"prefix": {"addr": network.addr().to_string(), "len": network.prefix_len()}}),
+            Err(_) => json!(text),
+        };
+        let right = json!({"set": Vec::from_iter(addresses.iter().map(element))});
+        let listed = if let [only] = addresses { only.clone() } else { format!("'{{ {} }}'", addresses.join(", ")) };
+        Self::new(format!("{option} {}", addresses.join(",")), format!("{header} {field} {listed}"), &left, &right)
+    }
+
+    fn in_interface(name: &str) -> Self {
+        // Without its own quotes, nft would take some names for keywords.
+        let left = json!({"meta": {"key": "iifname"}});
+        Self::new(format!("-i {name}"), format!("iifname '\"{name}\"'"), &left, &json!(name))
     }
 
     fn protocol(protocol: &str) -> Self {
@@ -263,6 +365,12 @@ impl Selector {
         let left = json!({"payload": {"protocol": protocol, "field": "dport"}});
         Self::new(format!("-p {protocol} --dport {port}"), format!("{protocol} dport {port}"), &left, &json!(port))
     }
+}
+
+/// Returns a network as firewalls take it, which for a single host is its address.
+#[must_use]
+pub fn display_network(network: IpNet) -> String {
+    if network.prefix_len() == network.max_prefix_len() { network.addr().to_string() } else { network.to_string() }
 }
 
 /// Whether `name` needs no quotes in a shell or in nft.

@@ -7,6 +7,8 @@
 //! Packets are unicast, unfragmented and without IPv6 extension headers. Postrouting chains and the `bridge`,
 //! `netdev` and `arp` families are not evaluated.
 
+pub(crate) mod advice;
+pub(crate) mod audience;
 mod copies;
 mod expression;
 mod facts;
@@ -28,7 +30,7 @@ pub(crate) use self::nftables::uses_sets as uses_nftables_sets;
 
 pub(crate) use self::copies::Copies;
 use self::facts::Facts;
-use self::fix::{Blocked, Fix};
+use self::fix::{Blocked, Fix, Scope};
 use self::model::{Base, Family, Origin, Stage, Step, Table};
 pub(crate) use self::passage::{Obstacles, Passage};
 use self::walk::{Outcome, Walk};
@@ -88,7 +90,8 @@ pub struct Packet {
 pub struct Blocker {
     /// One line that names the rule or policy. If several base chains stop the packet, it names up to three.
     pub rule: String,
-    /// A shell command line that lets the packet through everything that `rule` names.
+    /// A shell command line that lets the packet through everything that `rule` names. It admits only the packet's source,
+    /// if that is known. Where it would otherwise open too much, the word `ADDRESS` stands for the source.
     pub fix: String,
 }
 
@@ -174,18 +177,7 @@ impl Ruleset {
     /// Chains after a foreign DNAT rule that may apply are not considered, because they would see another packet.
     #[must_use]
     pub fn blocker(&self, hook: Hook, packet: &Packet) -> Option<Blocker> {
-        let mut rules = Vec::new();
-        let mut commands = Vec::new();
-        for Culprit { rule, fix } in self.culprits(hook, packet) {
-            rules.push(rule);
-            if !commands.contains(&fix.command) {
-                commands.push(fix.command);
-            }
-        }
-        if rules.is_empty() {
-            return None;
-        }
-        Some(Blocker { rule: rules.join(" and "), fix: commands.join(" && ") })
+        self.examine(hook, packet, &Scope::Packet).map(|(blocker, _)| blocker)
     }
 
     /// Returns where to open the port of an incoming `packet`, if that is the whole [`Blocker::fix`].
@@ -193,12 +185,23 @@ impl Ruleset {
     /// Returns `None` if the packet is not blocked, a rule denies it explicitly, or several firewalls stop it.
     #[must_use]
     pub fn port_opening(&self, packet: &Packet) -> Option<PortOpening> {
-        let culprits = self.culprits(Hook::Input, packet);
-        let opening = &culprits.first()?.fix.opening;
-        if culprits.iter().any(|culprit| culprit.fix.opening != *opening) {
-            return None;
+        self.examine(Hook::Input, packet, &Scope::Packet)?.1
+    }
+
+    /// Returns the rule that stops `packet` with a fix for `scope`, and where a plain rule is that whole fix.
+    fn examine(&self, hook: Hook, packet: &Packet, scope: &Scope) -> Option<(Blocker, Option<PortOpening>)> {
+        let culprits = self.culprits(hook, packet, scope);
+        let first_opening = culprits.first()?.fix.opening.clone();
+        let opening = first_opening.filter(|first| culprits.iter().all(|it| it.fix.opening.as_ref() == Some(first)));
+        let mut rules = Vec::new();
+        let mut commands = Vec::new();
+        for Culprit { rule, fix } in culprits {
+            rules.push(rule);
+            if !commands.contains(&fix.command) {
+                commands.push(fix.command);
+            }
         }
-        opening.clone()
+        Some((Blocker { rule: rules.join(" and "), fix: commands.join(" && ") }, opening))
     }
 
     /// Returns the networks that any rule names as a source.
@@ -234,7 +237,8 @@ impl Ruleset {
                 let mut outcome = self.walk(entry, facts, &mut budget);
                 outcome.last_drop = outcome.first_risk;
                 if outcome.may_drop || outcome.first_risk.is_some() {
-                    return Some(Blocked { table, chain, base, outcome: &outcome, packet }.description());
+                    let blocked = Blocked { table, chain, base, outcome: &outcome, packet, scope: &Scope::Packet };
+                    return Some(blocked.description());
                 }
                 outcome.is_incomplete.then(|| "a forward chain that is too long or too deep".to_owned())
             },
@@ -257,7 +261,7 @@ impl Ruleset {
     }
 
     /// Returns the first [`MAX_CULPRITS`] base chains that certainly stop `packet` at `hook`.
-    fn culprits(&self, hook: Hook, packet: &Packet) -> Vec<Culprit> {
+    fn culprits(&self, hook: Hook, packet: &Packet, scope: &Scope) -> Vec<Culprit> {
         let (mut budget, mut maybe_untracked) = (MAX_STEPS, false);
         let mut culprits = Vec::new();
         for entry @ Entry { table, chain, base } in self.base_chains(hook.stages(), packet) {
@@ -277,7 +281,7 @@ impl Ruleset {
             let is_for_tunnel = hook == Hook::Forward && table.name == crate::kernel::catalog::PODS_TABLE;
             maybe_untracked |= outcome.may_untrack && !is_for_tunnel;
             if outcome.is_blocked() && !base.nat {
-                let blocked = Blocked { table, chain, base, outcome: &outcome, packet };
+                let blocked = Blocked { table, chain, base, outcome: &outcome, packet, scope };
                 culprits.push(Culprit { rule: blocked.description(), fix: blocked.fix() });
             }
         }

@@ -1,7 +1,7 @@
 //! Says whether a packet gets through the host's firewall. Unlike a `Blocker`, the answer tells "yes" from "not certain".
 
 use super::facts::Facts;
-use super::fix::Blocked;
+use super::fix::{Blocked, Scope};
 use super::model::{Action, Condition, Stage, Step};
 use super::{Entry, Hook, MAX_STEPS, Packet, Ruleset};
 use ipnet::IpNet;
@@ -41,7 +41,7 @@ impl Ruleset {
         for entry @ Entry { table, chain, base } in filters {
             let facts = Facts { packet, base, maybe_untracked: false, is_untracked: false, from_host: false };
             let outcome = self.walk(entry, facts, &mut budget);
-            let blocked = Blocked { table, chain, base, outcome: &outcome, packet };
+            let blocked = Blocked { table, chain, base, outcome: &outcome, packet, scope: &Scope::Packet };
             if outcome.is_blocked() {
                 obstacles.certain.push(blocked.description());
             }

@@ -89,12 +89,18 @@ fn ufw_blocks_closed_ports_and_is_fixed_with_ufw() {
     let ufw = dual_stack(UFW, include_str!("fixtures/ufw.ip6tables"));
     let blocker = ufw.blocker(Hook::Input, &web()).unwrap();
     assert_eq!(blocker.rule, "the DROP policy of chain INPUT in iptables table filter");
-    assert_eq!(blocker.fix, "ufw allow 8080/tcp");
-    assert_eq!(fix(&ufw, Hook::Input, &incoming("[fd00::11]:8080")), "ufw allow 8080/tcp");
-    assert_eq!(fix(&ufw, Hook::Forward, &forwarded(true)), "ufw route allow to 10.0.1.2 port 8080 proto tcp");
+    assert_eq!(blocker.fix, "ufw allow from 10.0.0.1 to any port 8080 proto tcp");
+    assert_eq!(
+        fix(&ufw, Hook::Input, &incoming("[fd00::11]:8080")),
+        "ufw allow from fd00::1 to any port 8080 proto tcp"
+    );
+    assert_eq!(
+        fix(&ufw, Hook::Forward, &forwarded(true)),
+        "ufw route allow from 10.0.0.1 to 10.0.1.2 port 8080 proto tcp"
+    );
     assert_eq!(fix(&ufw, Hook::Output, &forwarded(false)), "ufw allow out to 10.0.1.2 port 8080 proto tcp");
     let sctp = Packet { protocol: "sctp", ..web() };
-    assert_eq!(fix(&ufw, Hook::Input, &sctp), "iptables -I INPUT -p sctp --dport 8080 -j ACCEPT");
+    assert_eq!(fix(&ufw, Hook::Input, &sctp), "iptables -I INPUT -s 10.0.0.1 -p sctp --dport 8080 -j ACCEPT");
     for open in ["10.0.0.11:22", "[fd00::11]:22", "10.0.0.11:2222"] {
         assert!(!blocks(&ufw, &incoming(open)), "{open}");
     }
@@ -103,16 +109,33 @@ fn ufw_blocks_closed_ports_and_is_fixed_with_ufw() {
 }
 
 #[test]
+fn a_fix_for_any_client_opens_only_the_way_of_the_packet() {
+    let from_anybody = |destination| Packet { source: None, ..incoming(destination) };
+    let translated = |destination| Packet { translated: true, ..from_anybody(destination) };
+    let ufw = |packet| fix(&iptables(UFW), Hook::Input, &packet);
+    assert_eq!(ufw(translated("10.0.0.11:8080")), "ufw allow in on eth0 to 10.0.0.11 port 8080 proto tcp");
+    assert_eq!(ufw(translated("203.0.113.11:8080")), "ufw allow from ADDRESS to any port 8080 proto tcp");
+    assert_eq!(
+        fix(&nftables(NATIVE), Hook::Input, &from_anybody("10.0.0.11:8080")),
+        r#"nft insert rule inet filter input iifname '"eth0"' ip daddr 10.0.0.11 tcp dport 8080 accept"#
+    );
+    let early = iptables("*raw\n:PREROUTING DROP [0:0]\nCOMMIT\n");
+    let expected = "iptables -t raw -I PREROUTING -s ADDRESS -p tcp -j ACCEPT";
+    assert_eq!(fix(&early, Hook::Input, &translated("10.0.0.11:8080")), expected);
+}
+
+#[test]
 fn ufw_deny_rule_is_fixed_with_prepend() {
     let ufw = iptables(&UFW.replace("COMMIT", "-A ufw-user-input -p tcp -m tcp --dport 8080 -j DROP\nCOMMIT"));
-    let allow = "allow to 10.0.0.11 port 8080 proto tcp";
+    let allow = "allow from 10.0.0.1 to any port 8080 proto tcp";
     assert_eq!(fix(&ufw, Hook::Input, &web()), format!("ufw prepend {allow} && ufw {allow}"));
 }
 
 #[test]
 fn firewalld_is_fixed_in_the_zone_of_the_interface() {
     for firewalld in [nftables(FIREWALLD), iptables(include_str!("fixtures/firewalld.iptables"))] {
-        let expected = "firewall-cmd --permanent --zone=work --add-port=8080/tcp && firewall-cmd --reload";
+        let expected = "firewall-cmd --permanent --zone=work --add-rich-rule='rule family=ipv4 source \
+                        address=10.0.0.1 port port=8080 protocol=tcp accept' && firewall-cmd --reload";
         assert_eq!(fix(&firewalld, Hook::Input, &web()), expected);
         assert!(!blocks(&firewalld, &incoming("10.0.0.11:22")));
         assert!(!blocks(&firewalld, &Packet { translated: true, ..web() }));
@@ -140,7 +163,8 @@ fn firewalld_forwards_only_translated_connections_without_a_policy() {
     let firewalld = nftables(FIREWALLD);
     assert_eq!(firewalld.blocker(Hook::Forward, &forwarded(true)), None);
     let fix = fix(&firewalld, Hook::Forward, &forwarded(false));
-    let rule = "'rule family=ipv4 destination address=10.0.1.2 port port=8080 protocol=tcp accept'";
+    let rule =
+        "'rule family=ipv4 source address=10.0.0.1 destination address=10.0.1.2 port port=8080 protocol=tcp accept'";
     assert!(fix.ends_with(&format!("--policy=fairlead-fwd --add-rich-rule={rule} && firewall-cmd --reload")), "{fix}");
 }
 
@@ -149,7 +173,7 @@ fn native_nftables_rules_are_named_and_fixed_with_nft() {
     let native = nftables(NATIVE);
     let blocker = native.blocker(Hook::Input, &web()).unwrap();
     assert_eq!(blocker.rule, "rule 5 of chain input in nftables table inet filter (reject)");
-    assert_eq!(blocker.fix, "nft insert rule inet filter input tcp dport 8080 accept");
+    assert_eq!(blocker.fix, "nft insert rule inet filter input ip saddr 10.0.0.1 tcp dport 8080 accept");
     let insert = "nft insert rule inet filter forward";
     assert_eq!(
         fix(&native, Hook::Forward, &forwarded(true)),
@@ -233,7 +257,7 @@ fn the_fix_opens_every_table_that_blocks() {
     let mut ruleset = iptables(&filter("DROP", ""));
     ruleset.add_iptables("iptables-legacy", false, &filter("DROP", "").replace("filter", "mangle"));
     ruleset.add_iptables("ip6tables", true, &filter("DROP", ""));
-    let rule = "-I INPUT -p tcp --dport 8080 -j ACCEPT";
+    let rule = "-I INPUT -s 10.0.0.1 -p tcp --dport 8080 -j ACCEPT";
     assert_eq!(fix(&ruleset, Hook::Input, &web()), format!("iptables-legacy -t mangle {rule} && iptables {rule}"));
 }
 

@@ -38,6 +38,7 @@ pub struct Learned {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Peers {
     pub(super) all: BTreeSet<IpAddr>,
+    pub(super) by_node: Vec<Vec<IpAddr>>,
     /// Each node's first address in each family.
     primary: BTreeSet<IpAddr>,
 }
@@ -50,7 +51,8 @@ impl Peers {
             for family in Family::ALL {
                 peers.primary.extend(addresses.iter().find(|ip| Family::from_ip(**ip) == family));
             }
-            peers.all.extend(addresses);
+            peers.all.extend(&addresses);
+            peers.by_node.push(addresses);
         }
         peers
     }

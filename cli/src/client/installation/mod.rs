@@ -1,7 +1,7 @@
 //! How Fairlead is, or would be, installed on this host. `setup` changes that, and other commands read it.
 //!
 //! - `layout` names the files and units, and `installed` reads the daemons' settings from them.
-//! - `preflight`, `addresses` and `firewall` examine the host.
+//! - `preflight`, `addresses` and `firewall` examine the host, and an `opening` is a rule that they plan.
 //! - A `plan` has what the user has chosen, and the `record` has how far it was carried out.
 
 pub mod addresses;
@@ -11,6 +11,7 @@ pub mod firewall;
 pub mod hosts_client;
 pub mod installed;
 pub mod layout;
+pub mod opening;
 pub mod plan;
 pub mod preflight;
 pub mod record;
@@ -42,9 +43,14 @@ pub struct HostArgs {
     /// Leave the host's resolver as it is
     #[arg(long)]
     pub no_dns: bool,
-    /// Open a server's ports in ufw or firewalld; `fairlead leave` closes them again
+    /// Open a server's ports in ufw or firewalld to the cluster's hosts, or to their subnet if it is private; `fairlead leave`
+    /// closes them again
     #[arg(long)]
     pub open_firewall: bool,
+    /// Open a server's ports in ufw or firewalld to a further node, server or client (kubectl and the CLI), given by its IP
+    /// address or CIDR, such as node=203.0.113.12; can be repeated
+    #[arg(long, value_name = "ROLE=ADDRESS", value_delimiter = ',', value_parser = firewall::parse_admission)]
+    pub admit: Vec<firewall::Admission>,
     /// Go on even if the host fails a check
     #[arg(long)]
     pub skip_checks: bool,
@@ -140,13 +146,6 @@ pub fn moved_server_advice() -> Option<String> {
         "this host no longer has its server's address {}; give it back, or move the server with `fairlead join --address {new}`",
         plan.address
     ))
-}
-
-/// Returns the command that lets other hosts reach a local port, if the firewall blocks it.
-pub fn firewall_advice(ip: IpAddr, port: u16, protocol: &str) -> Option<String> {
-    let protocol = ["tcp", "udp", "sctp"].into_iter().find(|known| known.eq_ignore_ascii_case(protocol))?;
-    let address = addresses::read().ok()?.into_iter().find(|address| address.ip == ip)?;
-    Some(firewall::find_blocker(&fairlead_agent::host::read_firewall().ok()?, &address, port, protocol)?.fix)
 }
 
 /// Fails unless this process may change the host.

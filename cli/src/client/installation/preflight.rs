@@ -1,11 +1,12 @@
 //! The checks before `init` and `join` change anything.
 
 use super::addresses::{self, HostAddress};
-use super::firewall::{self, Opening};
+use super::firewall;
 use super::installed::Installed;
 use super::layout::{
     ADMIN_LINK, AGENT, DAEMONS, DNS_PORT, FALLBACK_DNS_PORT, GRPC_PORT, HTTPS_PORT, METRICS_PORT, PEER_PORT, SERVER,
 };
+use super::opening::Opening;
 use super::plan::Plan;
 use super::record::{Phase, Record};
 use super::{HostArgs, require_root, restore};
@@ -171,15 +172,27 @@ pub fn check_host(
         };
         findings.push(finding.with_topic(topic::SERVICE_RANGE));
     }
-    let mut openings = Vec::new();
     if let Some(server) = &plan.server {
         if server.dns_port != DNS_PORT {
             println!("  port {DNS_PORT} is in use, so the server answers DNS queries on port {}", server.dns_port);
         }
-        let blocked;
-        (openings, blocked) = firewall::examine(address, server.dns_port, args.open_firewall);
-        findings.extend(check_ports(plan.address, server.dns_port).chain(blocked));
+        findings.extend(check_ports(plan.address, server.dns_port));
     }
+    let examination = firewall::examine_plan(plan, args)?;
+    findings.extend(examination.findings);
+    require_passed(args, &findings)?;
+    Ok(examination.openings)
+}
+
+/// Like [`check_host`], for only the firewall of a host that is set up already.
+pub fn check_firewall(args: &HostArgs, plan: &Plan) -> anyhow::Result<Vec<Opening>> {
+    let examination = firewall::examine_plan(plan, args)?;
+    require_passed(args, &examination.findings)?;
+    Ok(examination.openings)
+}
+
+/// Prints what is wrong, and fails unless it is only warnings.
+fn require_passed(args: &HostArgs, findings: &[Finding]) -> anyhow::Result<()> {
     for finding in findings.iter().filter(|finding| [Level::Warn, Level::Wrong].contains(&finding.level)) {
         crate::console::write_lines(std::io::stderr(), finding.render(true).trim_end());
     }
@@ -187,7 +200,7 @@ pub fn check_host(
         args.skip_checks || !any_wrong(findings.iter()),
         "this host failed a check, so nothing was changed; fix what is marked [wrong], or pass --skip-checks"
     );
-    Ok(openings)
+    Ok(())
 }
 
 /// What `init` would do on this host without flags, for `check --pre`.
@@ -216,7 +229,12 @@ pub fn preview() -> Option<Preview> {
     });
     let address = address.ok()?;
     let dns_port = choose_dns_port(address.ip);
-    findings.extend(check_ports(address.ip, dns_port).chain(firewall::examine(&address, dns_port, false).1));
+    let blocked = firewall::examine(address.ip, dns_port, None, &HostArgs::default()).findings;
+    let admission = firewall::describe_admission(address.ip, dns_port).filter(|_| blocked.is_empty());
+    findings.extend(check_ports(address.ip, dns_port).chain(blocked));
+    findings.extend(
+        admission.map(|_| Finding::note("the firewall keeps strangers out; `init` says how to admit further hosts")),
+    );
     Some(Preview { address: address.ip, dns_port, service_cidr: addresses::choose_range(address.ip).ok(), findings })
 }
 

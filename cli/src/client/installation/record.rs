@@ -1,7 +1,7 @@
 //! The record of a set-up: what was planned, how far it got, and how the host was before.
 
-use super::firewall::Opening;
 use super::layout::{ADMIN_LINK, BACKUP_DIR, DAEMONS, DIRECTORIES, PACKAGED_PROGRAM, RECORD, SYSTEM_DIRECTORIES};
+use super::opening::Opening;
 use super::plan::Plan;
 use super::restore::Restore;
 use crate::options::read_small_file;
@@ -71,6 +71,12 @@ impl Record {
             restore: None,
             owns_backups: files::entries(BACKUP_DIR).is_empty(),
         }
+    }
+
+    /// Plans rules for the firewall. One that was recorded before has been deleted since, and is added again.
+    pub fn add_openings(&mut self, new: Vec<Opening>) {
+        self.openings.retain(|known| !new.iter().any(|opening| opening.is_same_rule(known)));
+        self.openings.extend(new);
     }
 
     pub fn program(&self) -> &str {

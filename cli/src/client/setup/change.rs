@@ -5,6 +5,7 @@
 use super::install::Installation;
 use super::join::{self, NEW_TOKEN_ADVICE, OTHER_CLUSTER};
 use super::{membership, program};
+use crate::client::installation::HostArgs;
 use crate::client::installation::addresses::{self, HostAddress};
 use crate::client::installation::hosts_client::{OwnIdentity, known_servers};
 use crate::client::installation::installed::Installed;
@@ -14,7 +15,6 @@ use crate::client::installation::plan::{AddressChoice, Plan, ServerPlan};
 use crate::client::installation::preflight::{self, Purpose};
 use crate::client::installation::record::Record;
 use crate::client::installation::restore::Restore;
-use crate::client::installation::{HostArgs, firewall};
 use crate::options::join_token::AddressedToken;
 use crate::options::{GlobalOptions, read_small_file};
 use crate::system::machine;
@@ -113,7 +113,9 @@ pub(super) async fn run(
         Some(_) if joins_as_server && !has_joined(&SERVER) => {
             preflight::check_host(request.host, &plan, &address, Purpose::Promotion, None)?
         }
-        Some(server) if request.host.open_firewall => firewall::examine(&address, server.dns_port, true).0,
+        _ if request.host.open_firewall || !request.host.admit.is_empty() => {
+            preflight::check_firewall(request.host, &plan)?
+        }
         _ => Vec::new(),
     };
     let has_work =
@@ -125,7 +127,7 @@ pub(super) async fn run(
     if is_other_machine && !request.host.dry_run {
         machine::forget(&installed.agent.data_dir())?;
     }
-    record.openings.extend(openings);
+    record.add_openings(openings);
     let is_promotion = current.server.is_none() && plan.server.is_some();
     record.replaced.push(current);
     record.plan = Some(plan.clone());
@@ -188,7 +190,7 @@ pub(super) async fn restore(
     server.founding_address = None;
     args.apply_tls_names(&mut plan)?;
     if current.server.is_none() {
-        record.openings.extend(preflight::check_host(args, &plan, &address, Purpose::Promotion, None)?);
+        record.add_openings(preflight::check_host(args, &plan, &address, Purpose::Promotion, None)?);
     }
     program::require_same_build(program::in_use(&record))?;
     record.replaced.push(current);

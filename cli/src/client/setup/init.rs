@@ -7,7 +7,7 @@ use crate::client::installation::plan::{Plan, ServerPlan};
 use crate::client::installation::preflight::{self, Purpose, require_unchanged};
 use crate::client::installation::record::{Phase, Record};
 use crate::client::installation::restore::{self, Restore};
-use crate::client::installation::{HostArgs, addresses, request_error};
+use crate::client::installation::{HostArgs, addresses, firewall, request_error};
 use crate::client::verbs::network::{EnableArgs, Transport};
 use crate::client::verbs::{access, token};
 use crate::console::write_lines;
@@ -120,6 +120,9 @@ pub async fn run(global: &GlobalOptions, args: &InitArgs) -> anyhow::Result<()> 
         return Ok(());
     }
     print_join_commands(global, args.token_ttl).await?;
+    if let Some(text) = firewall::describe_own_admission() {
+        write_lines(std::io::stdout(), &format!("\n{text}"));
+    }
     write_lines(std::io::stdout(), &format!("\n{}", describe_backups()?));
     if let (Some(saved), Some(plan)) = (saved, Record::load()?.and_then(|record| record.plan)) {
         write_lines(std::io::stdout(), &format!("\n{}", describe_return(&saved, &plan)));

@@ -2,6 +2,7 @@
 
 use super::{join, leave, membership, program, uninstall, units};
 use crate::client::Session;
+use crate::client::diagnosis::findings::Level;
 use crate::client::installation::config_file::{self, Settings};
 use crate::client::installation::hosts_client::{OwnIdentity, known_servers};
 use crate::client::installation::installed::Installed;
@@ -9,15 +10,17 @@ use crate::client::installation::installed::has_joined;
 use crate::client::installation::layout::{
     ADMIN_CONFIG, ADMIN_LINK, AGENT, BACKUP_DIR, DNS_PORT, Daemon, SERVER, STANDBY_UNIT,
 };
+use crate::client::installation::opening::Opening;
 use crate::client::installation::plan::Plan;
 use crate::client::installation::record::{Phase, Record};
-use crate::client::installation::{HostArgs, Steps, request_error};
+use crate::client::installation::{HostArgs, Steps, firewall, request_error};
 use crate::client::verbs::manifests::{ManifestWriter, WriteArgs, WriteMode};
 use crate::client::verbs::{members, modify, network};
 use crate::options::{GlobalOptions, read_small_file};
 use crate::system::files;
 use crate::system::systemd::systemctl;
 use anyhow::Context as _;
+use fairlead_agent::view::store::read_state;
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key, exposed, host};
 use fairlead_proto::token::JoinToken;
 use fairlead_proto::v1::members_client::MembersClient;
@@ -27,6 +30,9 @@ use std::path::Path;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
+/// How long the agent may take to save its first view, and how often that is looked for.
+const VIEW_TIMEOUT: Duration = Duration::from_secs(10);
+const VIEW_INTERVAL: Duration = Duration::from_millis(100);
 /// How long a started daemon has to join.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same for an agent whose node exists. It gets a certificate only once that node's lease has run out.
@@ -140,6 +146,9 @@ impl<'a> Installation<'a> {
         if steps.begin(&format!("Writing {} and starting the agent", AGENT.config)) {
             cluster = Some(self.start_agent(record, has_new_units).await?);
         }
+        if plan.server.is_some() && !steps.dry_run && (is_new_host || record.restore.is_some()) {
+            self.admit_nodes(record, steps).await?;
+        }
         // Later on, `dns install` and `dns uninstall` change whether the host has this.
         let wants_dns = !self.args.no_dns && !plan.is_trial() && (is_new_host || crate::host_dns::is_installed());
         if wants_dns
@@ -169,11 +178,7 @@ impl<'a> Installation<'a> {
 
     /// Makes way for the server, and checks that the others can reach it.
     async fn prepare_server(&self, record: &Record, steps: Steps) -> anyhow::Result<()> {
-        for opening in &record.openings {
-            if steps.begin(&format!("Opening port {} in the firewall", opening.port)) {
-                opening.open()?;
-            }
-        }
+        open_ports(record, steps)?;
         if self.replaces_server && !files::entries(SERVER.data_dir).is_empty() {
             // It may be newer than the backup that the cluster was restored from.
             let kept = format!("{BACKUP_DIR}/server-{}", jiff::Timestamp::now().strftime("%Y%m%dT%H%M%SZ"));
@@ -191,6 +196,28 @@ impl<'a> Installation<'a> {
             join::test_server_ports(self.plan, token).await?;
         }
         Ok(())
+    }
+
+    /// Opens a new server's ports to the nodes, or warns that they are closed. Only its agent's view names the nodes.
+    async fn admit_nodes(&self, record: &mut Record, steps: Steps) -> anyhow::Result<()> {
+        let (state_dir, deadline) = (Installed::read()?.agent.data_dir(), Instant::now() + VIEW_TIMEOUT);
+        let is_saved = || read_state(&state_dir).is_ok_and(|saved| saved.view.nodes.contains_key(&self.plan.name));
+        while !is_saved() {
+            if Instant::now() > deadline {
+                eprintln!("warning: the nodes are not known yet; `fairlead check` tells if the firewall keeps one out");
+                break;
+            }
+            sleep(VIEW_INTERVAL).await;
+        }
+        let examination = firewall::examine_plan(self.plan, self.args)?;
+        // The server is running by now, and these nodes still have the other servers.
+        for finding in examination.findings.iter().filter(|finding| finding.level == Level::Wrong) {
+            eprintln!("warning: {}; {}", finding.text, finding.hint);
+        }
+        let new = examination.openings.clone();
+        record.add_openings(examination.openings);
+        record.save(record.phase)?;
+        new.iter().try_for_each(|opening| open_port(opening, steps))
     }
 
     fn is_restoring(&self, record: &Record) -> bool {
@@ -316,6 +343,16 @@ pub fn describe_backups() -> anyhow::Result<String> {
         ),
         None => format!("This server saves no backups; set backup-dir in {}.", SERVER.config),
     })
+}
+
+/// Adds the rules that this command has planned. After an interrupted set-up, any recorded rule may be missing.
+fn open_ports(record: &Record, steps: Steps) -> anyhow::Result<()> {
+    let mut missing = record.openings.iter().filter(|opening| opening.is_new || record.phase == Phase::Installing);
+    missing.try_for_each(|opening| open_port(opening, steps))
+}
+
+fn open_port(opening: &Opening, steps: Steps) -> anyhow::Result<()> {
+    if steps.begin(&format!("Opening {opening} in the firewall")) { opening.open() } else { Ok(()) }
 }
 
 /// Takes the server of a host that stays a node out of the cluster, and deletes it.

@@ -12,20 +12,22 @@ use crate::client::installation::layout::{AGENT, DAEMONS, GRPC_PORT, PEER_PORT, 
 use crate::client::installation::plan::{Plan, ServerPlan};
 use crate::client::installation::preflight::{self, Purpose};
 use crate::client::installation::record::{Phase, Record};
-use crate::client::installation::{HostArgs, addresses, request_error};
+use crate::client::installation::{HostArgs, addresses, firewall, request_error};
 use crate::client::retry::RequestKind;
 use crate::client::verbs::token::JoinRole;
 use crate::options::join_token::AddressedToken;
 use crate::options::{GlobalOptions, read_small_file};
 use anyhow::Context as _;
 use clap::Args;
+use fairlead_agent::host::ruleset::{Hook, Packet};
+use fairlead_agent::internal::is_public;
 use fairlead_proto::tls::{self, Transport};
 use fairlead_proto::token::{JoinToken, hex};
 use fairlead_proto::v1::{ClusterDescription, PreflightRequest, PreflightResponse};
 use futures::future::join_all;
 use jiff::Timestamp;
 use std::io::{ErrorKind, IsTerminal as _};
-use std::net::{IpAddr, TcpListener};
+use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::time::Duration;
 
 pub(super) const NEW_TOKEN_ADVICE: &str = "on a server, run `fairlead token create --print-join-command`";
@@ -85,6 +87,9 @@ pub async fn run(global: &GlobalOptions, args: &JoinArgs) -> anyhow::Result<()> 
         (_, Some(_)) => {
             println!("{} is now a server and a node; see `fairlead get nodes`.", plan.name);
             println!("{}", describe_backups()?);
+            if let Some(text) = firewall::describe_own_admission().filter(|_| args.host.admit.is_empty()) {
+                println!("\n{text}");
+            }
         }
         (_, None) => {
             println!("{} is now a node; see `fairlead check`, or `fairlead get nodes` on a server.", plan.name)
@@ -166,7 +171,7 @@ fn read_token(global: &GlobalOptions, args: &JoinArgs, needs_token: bool) -> any
 async fn examine_host(args: &HostArgs, given: &AddressedToken, is_server: bool) -> anyhow::Result<(Record, Plan)> {
     println!("==> Checking this host and the cluster at {}", given.servers.join(", "));
     let program = program::choose()?;
-    let (reached, source) = find_reachable(&given.servers).await?;
+    let (reached, source) = find_reachable(&given.servers, is_server).await?;
     let (all, name) = (addresses::read()?, preflight::host_name(args)?);
     let (address_choice, flag) = addresses::interpret(args.address.as_deref());
     let address = addresses::choose(&all, flag, Some(source))?;
@@ -180,6 +185,8 @@ async fn examine_host(args: &HostArgs, given: &AddressedToken, is_server: bool) 
     };
     if is_server {
         test_member_ports(&cluster).await?;
+    } else {
+        warn_of_closed_servers(&cluster).await;
     }
     let mut other_servers = reached;
     for member in &cluster.members {
@@ -244,28 +251,77 @@ async fn send(pool: &ServerPool, token: &JoinToken, request: PreflightRequest) -
 }
 
 /// Returns this host's address on a connection to `server`, or why there is none and what to do.
-async fn connect(server: &str) -> Result<IpAddr, String> {
+async fn connect(server: &str, is_server: bool) -> Result<IpAddr, String> {
     let connection = tokio::time::timeout(CONNECT_TIMEOUT, tokio::net::TcpStream::connect(server)).await;
     let local = connection.unwrap_or_else(|_| Err(ErrorKind::TimedOut.into())).and_then(|stream| stream.local_addr());
     local.map(|address| address.ip()).map_err(|error| {
         if [ErrorKind::NetworkUnreachable, ErrorKind::AddrNotAvailable].contains(&error.kind()) {
             return format!("{server}: this host has no route to that address; see `ip route` and `ip -6 route`");
         }
-        let port = server.rsplit(':').next().unwrap_or_default();
-        format!("{server}: {error}; check that its server runs, and {}", opening_advice(port))
+        let Ok(address) = server.parse() else {
+            let port = server.rsplit(':').next().unwrap_or_default();
+            return format!(
+                "{server}: {error}; check that its server runs, and {}",
+                admission_advice(None, port, is_server)
+            );
+        };
+        if let Some(command) = outgoing_advice(address) {
+            return format!("{server}: this host's firewall blocks connections to it; run `{command}`");
+        }
+        let source =
+            addresses::source_towards(&[server.to_owned()]).and_then(|source| source_seen_by(address.ip(), source));
+        format!(
+            "{server}: {error}; check that its server runs, and {}",
+            admission_advice(source, address.port(), is_server)
+        )
     })
 }
 
-fn opening_advice(port: impl std::fmt::Display) -> String {
+/// Returns the command that lets this host connect to `server`, if its own firewall forbids that.
+fn outgoing_advice(server: SocketAddr) -> Option<String> {
+    let network = fairlead_agent::kernel::linux::RouteSocket::open().ok()?.read().ok()?;
+    let interface = network.route_to(server.ip().into()).and_then(|route| network.name(route.interface));
+    let packet = Packet {
+        protocol: "tcp",
+        source: addresses::source_towards(&[server.to_string()]),
+        destination: server,
+        destination_is_local: network.address(server.ip()).is_some(),
+        in_interface: None,
+        out_interface: interface.map(str::to_owned),
+        established: false,
+        translated: false,
+    };
+    Some(fairlead_agent::host::read_firewall().ok()?.blocker(Hook::Output, &packet)?.fix)
+}
+
+/// Returns `None` if a router is likely to replace `source` on the way to `server`.
+fn source_seen_by(server: IpAddr, source: IpAddr) -> Option<IpAddr> {
+    (is_public(source) || !is_public(server)).then_some(source)
+}
+
+/// Says how a server admits this host, which connects from `source`.
+fn admission_advice(source: Option<IpAddr>, port: impl std::fmt::Display, is_server: bool) -> String {
+    let (role, address) = (if is_server { "server" } else { "node" }, source.map(|source| source.to_string()));
+    let placeholder = if address.is_none() { ", where ADDRESS is this host's as the server sees it" } else { "" };
     format!(
-        "that no firewall closes port {port} (`ufw allow {port}/tcp`, or `firewall-cmd --permanent --add-port={port}/tcp && \
-         firewall-cmd --reload`)"
+        "that every firewall admits this host to port {port}; for ufw or firewalld, run `fairlead join --admit {role}={}` on \
+         each server{placeholder}",
+        address.as_deref().unwrap_or("ADDRESS")
     )
 }
 
+/// Warns of the running servers that a new node does not reach. It would only miss them when the others fail.
+async fn warn_of_closed_servers(cluster: &ClusterDescription) {
+    let running = cluster.members.iter().filter(|member| member.reachable && member.name != cluster.server);
+    let addresses = running.map(|member| &member.grpc_address).filter(|address| !address.is_empty());
+    for cause in join_all(addresses.map(|address| connect(address, false))).await.into_iter().filter_map(Result::err) {
+        eprintln!("warning: this node cannot fall back on {cause}");
+    }
+}
+
 /// Returns the servers that accept connections, and this host's address towards the first.
-async fn find_reachable(servers: &[String]) -> anyhow::Result<(Vec<String>, IpAddr)> {
-    let results = join_all(servers.iter().map(|server| connect(server))).await;
+async fn find_reachable(servers: &[String], is_server: bool) -> anyhow::Result<(Vec<String>, IpAddr)> {
+    let results = join_all(servers.iter().map(|server| connect(server, is_server))).await;
     let Some(source) = results.iter().flatten().next().copied() else {
         let causes: Vec<String> = results.into_iter().filter_map(Result::err).collect();
         anyhow::bail!(
@@ -291,7 +347,7 @@ pub(super) async fn test_member_ports(cluster: &ClusterDescription) -> anyhow::R
             "a server has the address {address}, which no other host reaches; set its advertise-peer and restart it"
         );
     }
-    let results = join_all(addresses.iter().map(|address| connect(address))).await;
+    let results = join_all(addresses.iter().map(|address| connect(address, true))).await;
     let causes: Vec<String> = results.into_iter().filter_map(Result::err).collect();
     anyhow::ensure!(causes.is_empty(), "a server is not reachable, so nothing was changed\n  {}", causes.join("\n  "));
     for member in cluster.members.iter().filter(|member| !member.reachable) {
@@ -308,12 +364,12 @@ pub async fn test_server_ports(plan: &Plan, token: &JoinToken) -> anyhow::Result
         |port| TcpListener::bind((plan.address, port)).with_context(|| format!("failed to listen on port {port}"));
     let _listeners = ports.map(listen).into_iter().collect::<anyhow::Result<Vec<_>>>()?;
     let request = PreflightRequest { ports: ports.map(u32::from).to_vec(), ..request(&plan.name, plan.address, true) };
-    for server in find_reachable(&plan.other_servers).await?.0 {
+    for server in find_reachable(&plan.other_servers, true).await?.0 {
         if let Some(port) = ask(std::slice::from_ref(&server), token, request.clone()).await?.closed_ports.first() {
             anyhow::bail!(
-                "the server at {server} cannot connect to port {port} of {}; check that this is the right --address, and {}",
-                plan.address,
-                opening_advice(port)
+                "the server at {server} cannot connect to port {port} of {}; check that this is the right --address, and \
+                 that every firewall admits that server; for ufw or firewalld on this host, pass --open-firewall",
+                plan.address
             );
         }
     }
@@ -324,6 +380,16 @@ pub async fn test_server_ports(plan: &Plan, token: &JoinToken) -> anyhow::Result
 mod tests {
     use super::*;
     use crate::client::failure::ConnectionError;
+
+    #[test]
+    fn a_server_is_to_admit_the_address_that_it_sees() {
+        let advice = |server: &str, own: &str| {
+            admission_advice(source_seen_by(server.parse().unwrap(), own.parse().unwrap()), GRPC_PORT, false)
+        };
+        assert!(advice("10.0.0.11", "10.1.0.12").contains("--admit node=10.1.0.12`"));
+        assert!(advice("2001:db8::11", "2001:db8::12").contains("--admit node=2001:db8::12`"));
+        assert!(advice("203.0.113.11", "192.168.1.5").contains("--admit node=ADDRESS`"));
+    }
 
     #[test]
     fn advice_for_a_new_token_follows_the_cause() {

@@ -47,7 +47,7 @@ pub fn describe(record: &Record, installed: &Installed) -> Vec<String> {
     lines.extend(Companion::all().iter().map(|companion| format!("the drain of {}", companion.unit())));
     let configured = installed.both().into_iter().filter(|settings| !settings.file.is_empty());
     lines.extend(configured.map(|settings| format!("the settings in {}", settings.daemon.config)));
-    lines.extend(record.openings.iter().map(|opening| format!("the firewall's rule for port {}", opening.port)));
+    lines.extend(record.openings.iter().map(|opening| format!("the firewall's rule that opens {opening}")));
     let own_files = program::installed_files(record);
     if own_files.iter().any(|path| path == record.program()) {
         lines.push(format!("the program {}", record.program()));
@@ -71,7 +71,7 @@ pub fn remove_server(record: &mut Record, installed: &Installed) -> anyhow::Resu
 
 fn close_ports(record: &Record, steps: Steps) {
     for opening in &record.openings {
-        if steps.begin(&format!("Closing port {} in the firewall", opening.port))
+        if steps.begin(&format!("Closing {opening} in the firewall"))
             && let Err(error) = opening.close()
         {
             eprintln!("warning: {error:#}");

@@ -4,6 +4,7 @@ use super::access::{print_table, ttl_seconds, value_name, yes_or_no};
 use crate::client::Session;
 use crate::client::connect::{InterceptedChannel, ServerPool};
 use crate::client::failure::Failure;
+use crate::client::installation::firewall;
 use crate::client::output::print;
 use crate::options::GlobalOptions;
 use crate::options::duration::parse_timeout;
@@ -76,7 +77,12 @@ pub async fn run(global: &GlobalOptions, verb: TokenVerb) -> Result<(), Failure>
                 true => create_join_command(&servers, request).await?,
                 false => create(&servers, request).await?,
             };
-            print(&format!("{text}\n"))
+            print(&format!("{text}\n"))?;
+            // Scripts run the standard output as it is.
+            if let Some(admission) = args.print_join_command.then(firewall::describe_own_admission).flatten() {
+                eprintln!("\n{admission}");
+            }
+            Ok(())
         }
         TokenVerb::List => {
             let list = async |mut client: Client, request| client.list_tokens(request).await;

@@ -1,6 +1,7 @@
 """Importing this package registers every profile."""
 
 from deploy.test.hosts.profiles import (  # noqa: F401
+    advice,
     clients,
     confinement,
     conntrack_table,

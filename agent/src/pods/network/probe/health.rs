@@ -222,7 +222,8 @@ fn open_port_advice(plan: &Plan) -> String {
         "the transport wireguard"
     };
     format!(
-        "allow UDP port {} between the nodes in every firewall; a node behind NAT needs {for_nat}",
+        "allow UDP port {} between the nodes in every firewall, and the nodes' outgoing traffic to the pod range; a node \
+         behind NAT needs {for_nat}",
         plan.tunnel.port()
     )
 }

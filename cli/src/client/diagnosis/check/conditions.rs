@@ -24,7 +24,18 @@ pub fn evaluate(node: &NodeProgress) -> Vec<Finding> {
         node.host_conditions.iter().partition(|condition| condition.state() == HostConditionState::Ok);
     let passed: Vec<&str> = passed.iter().map(|condition| condition.r#type.as_str()).collect();
     let passed = (!passed.is_empty()).then(|| Finding::ok(format!("host conditions: {}", passed.join(", "))));
-    passed.into_iter().chain(others.into_iter().map(|condition| condition_finding(&node.name, condition))).collect()
+    let blocked = others.iter().find(|condition| condition.reason == pod_network::BLOCKED_REASON);
+    let to_finding = |condition: &&HostCondition| {
+        let finding = condition_finding(&node.name, condition);
+        match blocked {
+            // The pod network's probes can only guess at a cause, while the firewall's condition knows the rule.
+            Some(blocked) if condition.r#type == pod_network::CONDITION => {
+                Finding { hint: blocked.fix.clone(), ..finding }
+            }
+            _ => finding,
+        }
+    };
+    passed.into_iter().chain(others.iter().map(to_finding)).collect()
 }
 
 /// Fails if some live nodes are part of the pod network and others know nothing of it.

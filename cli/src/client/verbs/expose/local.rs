@@ -9,7 +9,7 @@ use super::{ExposeArgs, drain, parse_pairs, remove, workload_file};
 use crate::client::installation::hosts_client::{OwnIdentity, known_servers};
 use crate::client::installation::installed::Installed;
 use crate::client::installation::layout::EXPOSED_HEADER;
-use crate::client::installation::{Steps, firewall_advice, request_error, require_root};
+use crate::client::installation::{Steps, firewall, request_error, require_root};
 use crate::client::kinds::SERVICES;
 use crate::client::output::{DisplayObject, Format};
 use crate::client::verbs::{DryRun, print_result};
@@ -378,8 +378,8 @@ async fn check_source(exposure: &Exposure, address: IpAddr) -> anyhow::Result<bo
         );
         is_serving = false;
     }
-    if let Some(command) = firewall_advice(address, port, &exposure.protocol) {
-        eprintln!("warning: this host's firewall keeps other nodes from port {port}; run `{command}`");
+    if let Some(text) = firewall::describe_closed_port(address, port, &exposure.protocol) {
+        eprintln!("{text}");
     }
     Ok(is_serving)
 }

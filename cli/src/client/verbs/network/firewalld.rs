@@ -1,4 +1,6 @@
 //! Lets the pod network through firewalld, which has a table of its own that the agent's rules cannot override.
+//!
+//! The policies name no sources. The agent's table admits only nodes to the same destinations, and follows them as they change.
 
 use super::engine::{Engine, QUERY_TIMEOUT, run};
 use crate::client::installation::Steps;
@@ -40,6 +42,9 @@ pub(super) fn open(settings: &EngineSettings, may_open: bool, steps: Steps) -> a
         eprintln!("  {PROGRAM} {}", arguments.iter().map(quote).collect::<Vec<_>>().join(" "));
     }
     eprintln!("  {PROGRAM} --reload");
+    eprintln!(
+        "The agent's own rules keep all but the nodes from the pods and the tunnel, so a new node needs no rule."
+    );
     Ok(())
 }
 

@@ -12,7 +12,7 @@ argument_specs:
         type: list
         elements: str
         description: Ranges that may use the API and DNS, beside the cluster's hosts; empty for everybody.
-        default: []
+        default: [10.0.0.0/8, 172.16.0.0/12, 192.168.0.0/16, 100.64.0.0/10, "fc00::/7"]
       firewall_monitors:
         type: list
         elements: str
