@@ -83,6 +83,7 @@ topics! {
     CONTAINERS_DISCOVERED = "containersdiscovered",
     ECHO_REQUESTS_ANSWERED = "echorequestsanswered",
     FIREWALL_ALLOWS_SERVICES = "firewallallowsservices",
+    FIREWALL_APPLIES_TO_SERVICES = "firewallappliestoservices",
     FORWARDING_ENABLED = "forwardingenabled",
     NODE_ADDRESS_ASSIGNED = "nodeaddressassigned",
     NODE_LOCAL_DNS_AVAILABLE = "nodelocaldnsavailable",
