@@ -31,7 +31,7 @@ use crate::kernel::linux::{Nftables, in_namespace};
 use crate::packet_path::stages;
 use crate::runtime::disk_worker::DiskWorker;
 use fairlead_proto::lock::MutexExt as _;
-use fairlead_proto::v1::HostCondition;
+use fairlead_proto::v1::{HostCondition, HostConditionState};
 use plan::Plan;
 use read::HostTables;
 use std::collections::{BTreeMap, BTreeSet};
@@ -188,13 +188,18 @@ fn nftables_table(plan: Plan, host_sets: &BTreeMap<String, Set>) -> keeper::Tabl
 
 /// Returns the condition, unless all of the host's rules apply.
 fn condition(error: Option<&str>, unsupported: &[String]) -> Option<HostCondition> {
+    // A failure would mark the Services as broken on this node, although they work.
+    let warning = |reason: &str, message: &str, fix: &str| HostCondition {
+        state: HostConditionState::Warning.into(),
+        ..conditions::failing(FIREWALL_APPLIES, reason, message, fix)
+    };
     if let Some(error) = error {
         let message = format!("strangers may reach Services that the host's firewall denies them: {error}");
         let fix = "correct the error; until then, restrict Services with loadBalancerSourceRanges";
-        return Some(conditions::failing(FIREWALL_APPLIES, "NotApplied", &message, fix));
+        return Some(warning("NotApplied", &message, fix));
     }
     let first = unsupported.first()?;
     let message = format!("{first} has a rule that cannot be applied to Services, so their clients skip it");
     let fix = "write the rule without named objects, quotas, maps and iptables extensions";
-    Some(conditions::failing(FIREWALL_APPLIES, "UnsupportedRule", &message, fix))
+    Some(warning("UnsupportedRule", &message, fix))
 }
