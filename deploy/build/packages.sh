@@ -29,7 +29,7 @@ for purpose in "$@"; do
     lint) packages+=(git python3-venv shellcheck) ;;
     hosts) packages+=(systemd-container mmdebstrap openssh-client python3-venv iproute2 nftables procps binutils jq bc patchelf dnsmasq-base busybox-static) ;;
     host-profiles)
-      packages+=(podman netavark aardvark-dns uidmap slirp4netns busybox-static conntrack ufw firewalld dbus-daemon procps util-linux debian-archive-keyring)
+      packages+=(podman netavark aardvark-dns uidmap slirp4netns busybox-static conntrack fail2ban ufw firewalld dbus-daemon procps util-linux debian-archive-keyring)
       # Docker's own packages conflict with Debian's. Where they are installed, the tests use them.
       vendor=$(dpkg-query -W -f ' ${db:Status-Status}' docker-ce docker-ce-cli containerd.io 2> /dev/null || true)
       [[ $vendor == *" installed"* ]] || packages+=(docker.io runc) ;;
@@ -99,7 +99,7 @@ done
 # Container engines and firewalls enable several units each, some through their dependencies.
 comm -13 <(echo "$enabled_before") <(enabled_units) | while read -r link; do
   unit=${link##*/} scope=--system
-  [[ $unit =~ ^(docker|containerd|podman|netavark|ufw|firewalld) ]] || continue
+  [[ $unit =~ ^(docker|containerd|podman|netavark|ufw|firewalld|fail2ban) ]] || continue
   [[ $link != /etc/systemd/user/* ]] || scope=--global
   systemctl -q "$scope" disable "$unit" > /dev/null 2>&1 || rm -f "$link"
 done

@@ -26,6 +26,7 @@ from deploy.test.hosts.profiles import (  # noqa: F401
     policy_matrix,
     policy_operations,
     retries,
+    strangers,
     tools,
     user_namespace,
 )
