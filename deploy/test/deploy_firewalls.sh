@@ -35,7 +35,9 @@ phase_firewalls() {
   on flh1 'ufw allow 22/tcp && ufw --force enable' > /dev/null
   on flh2 'systemctl start firewalld'
   $hosts from ip address add "$public.1/24" dev br0
-  for host in $three; do on "$host" "ip address add $public.1${host#flh}/24 dev eth0"; done
+  for host in $three; do
+    on "$host" "ip address add $public.1${host#flh}/24 dev eth0 && ip route replace default via $public.1"
+  done
   provide flh1 package
   provide flh2 linked
   provide flh3 linked
