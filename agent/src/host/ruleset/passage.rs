@@ -38,6 +38,8 @@ impl Ruleset {
         let mut budget = MAX_STEPS;
         let mut obstacles = Obstacles::default();
         let filters = self.base_chains(hook.stages(), packet).into_iter().filter(|entry| !entry.base.nat);
+        // The pod network's own table admits the connections of Services, by sets that this evaluation does not know.
+        let filters = filters.filter(|entry| entry.table.name != crate::kernel::catalog::PODS_TABLE);
         for entry @ Entry { table, chain, base } in filters {
             let facts = Facts { packet, base, maybe_untracked: false, is_untracked: false, from_host: false };
             let outcome = self.walk(entry, facts, &mut budget);
@@ -45,7 +47,8 @@ impl Ruleset {
             if outcome.is_blocked() {
                 obstacles.certain.push(blocked.description());
             }
-            let may_drop = outcome.may_drop || outcome.is_incomplete;
+            // nft does not tell what iptables' own targets do. Those of this table change packets, like TCPMSS.
+            let may_drop = outcome.may_drop || (outcome.is_incomplete && table.name != "mangle");
             let is_in_doubt = may_drop && (outcome.first_doubt.is_some() || !outcome.is_blocked());
             // Rules before routing mostly guard against forged sources, in ways that cannot be evaluated.
             if is_in_doubt && base.stage != Stage::Prerouting {

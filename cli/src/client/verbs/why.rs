@@ -96,7 +96,8 @@ async fn diagnose(session: &Session, mut facts: ServiceFacts) -> Result<(Service
 
 /// Asks the nodes who gets in from outside or, with a `client`, whether that one does.
 async fn ask_exposure(session: &Session, facts: &ServiceFacts, client: Option<IpAddr>) -> Option<Exposure> {
-    if !facts.service.as_ref().is_some_and(is_exposed) || facts.hidden_nodes.is_some() {
+    let service = facts.service.as_ref().filter(|_| facts.hidden_nodes.is_none())?;
+    if client.is_none() && !is_exposed(service) {
         return None;
     }
     let client = client.map(|address| address.to_string()).unwrap_or_default();

@@ -4,6 +4,7 @@ n1 has a public interface besides that of the LAN. A stranger, a friend and a ba
 """
 
 import ipaddress
+import itertools
 import json
 import shlex
 import time
@@ -11,7 +12,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 
 from deploy.harness.network import FAMILIES, Addresses, Host, Subnet, family_of, with_port
-from deploy.harness.objects import Json, Service
+from deploy.harness.objects import Json, Service, service_manifest
 from deploy.harness.suite import NO_NFTABLES
 from deploy.test.hosts import diagnosis
 from deploy.test.hosts.case import LAN, LOCAL_PORT, REMOTE_PORT, SSH_PORT, HostCase
@@ -43,7 +44,7 @@ NFTABLES_RULES = """table inet filter {
 
 @dataclass(frozen=True)
 class Firewall:
-    """A firewall that admits only the LAN, and its commands. A client has an `address`, a `family` and its name `ip`."""
+    """A firewall that admits only the LAN, and its commands as format strings."""
 
     enable: Callable[[HostCase], None]
     allow_port: str
@@ -149,12 +150,13 @@ class Site:
         self.case.eventually(f"{name}: why says {audience}, and clients agree", problems)
 
     def expect_warning(self, name: str, is_expected: bool) -> list[Json]:
-        """Requires that `check` warns of the public NodePort, or has nothing to say against it. Returns the warnings."""
+        """Requires that `check` warns of the public NodePort, or that it does not. Returns the warnings."""
         findings = diagnosis.findings(self.case.report("check"), "warn")
         warnings = [finding for finding in findings if finding.get("see", "").endswith("#exposure")]
         named = [with_port(N1[family], self.web.node_port) in str(warnings) for family in FAMILIES]
         is_right = all(named) and len(warnings) == 1 if is_expected else not warnings
-        self.case.expect(f"{name}: check {'warns' if is_expected else 'does not warn'}", [] if is_right else [str(warnings)])
+        expected = "warns" if is_expected else "does not warn"
+        self.case.expect(f"{name}: check {expected}", [] if is_right else [str(warnings)])
         return warnings
 
     def expect_hint_closes(self, hint: str) -> None:
@@ -186,11 +188,13 @@ def behind_firewall(case: HostCase, firewall: Firewall) -> None:
     site.expect_audience("an allowed client", site.web, "some", FRIEND)
     site.expect_audience("the type NodePort", asked, "anyone", BANNED)
     site.expect_warning("a NodePort for one client", False)
-    for family in FAMILIES:
-        findings = diagnosis.findings(case.report("why", "asked", "--from", BANNED[family]))
+    internal = service_manifest("internal", FAMILIES, type="ClusterIP", selector={"app": "web"})
+    case.cluster.apply([internal])
+    for name, family in itertools.product(("asked", "internal"), FAMILIES):
+        findings = diagnosis.findings(case.report("why", name, "--from", BANNED[family]))
         lines = [line for finding in findings if BANNED[family] in finding["text"] for line in finding["details"]]
-        named = [line for line in lines if N1[family] in line and "stopped by" in line and firewall.ban_chain in line]
-        case.expect(f"why --from names the IPv{family} ban", [] if named else [str(findings)])
+        named = [line for line in lines if "on n1: stopped by" in line and firewall.ban_chain in line]
+        case.expect(f"why {name} --from names the IPv{family} ban", [] if named else [str(findings)])
 
     for protocol in ("tcp", "udp"):
         case.n1.shell(firewall.allow_port.format(port=site.web.node_port, protocol=protocol))
@@ -208,14 +212,13 @@ def bypass(case: HostCase) -> None:
     site.expect_warning("bypass", True)
 
     case.agents[case.n1].restart("--host-firewall=off")
-    case.n1.shell("ufw default allow routed")
-    site.expect_audience("off", site.web, "anyone")
-    site.expect_warning("off", True)
-    # With IPVS, no request passes the forward chain.
-    if case.mode != "ipvs":
-        case.n1.shell("ufw default deny routed")
-        site.expect_audience("off, with forwarding denied", site.web, "nobody")
-        site.expect_warning("off, with forwarding denied", False)
+    site.for_each_family("ufw delete deny from {address}", BANNED)
+    site.expect_audience("off", site.web, "nobody")
+    site.expect_warning("off", False)
+    # With IPVS, requests pass the input chain instead of the forward chain.
+    case.n1.shell(f"ufw allow {site.web.node_port}" if case.mode == "ipvs" else "ufw default allow routed")
+    site.expect_audience("off, and allowed", site.web, "anyone")
+    site.expect_warning("off, and allowed", True)
 
 
 @profile("exposure-open", "a public address without a firewall; source ranges; a node that does not answer")
@@ -231,6 +234,10 @@ def without_firewall(case: HostCase) -> None:
     set_source_ranges([])
     site.expect_audience("no firewall", site.web, "anyone")
     warnings = site.expect_warning("no firewall", True)
+    if not case.in_vm:
+        # nft lists this rule without its meaning.
+        case.n1.shell("iptables -t mangle -A FORWARD -p tcp --syn -j TCPMSS --clamp-mss-to-pmtu")
+        site.expect_audience("a clamped MSS", site.web, "anyone")
 
     case.agents[case.n2].freeze()
     started = time.monotonic()
@@ -238,7 +245,9 @@ def without_firewall(case: HostCase) -> None:
     seconds = time.monotonic() - started
     case.agents[case.n2].resume()
     wanted = [f"{N1[4]}:{site.web.node_port}/TCP on n1: open to anyone", "on n2: unknown (the node does not answer)"]
-    case.expect("describe lists n1, and names n2", [f"no {text!r} in {described}" for text in wanted if text not in described])
-    case.expect("describe does not wait for n2", [f"{seconds:.1f} s"] if seconds > MAX_DESCRIBE_SECONDS and not case.in_vm else [])
+    missing = [f"no {text!r} in {described}" for text in wanted if text not in described]
+    case.expect("describe lists n1, and names n2", missing)
+    if not case.in_vm:
+        case.expect("describe does not wait for n2", [f"{seconds:.1f} s"] if seconds > MAX_DESCRIBE_SECONDS else [])
     for warning in warnings:
         site.expect_hint_closes(warning["hint"])

@@ -29,6 +29,10 @@ struct Frontend<'a> {
 }
 
 impl Frontend<'_> {
+    fn heeds_source_ranges(&self) -> bool {
+        self.is_node_port() || self.kind == ExposureKind::LoadBalancer
+    }
+
     fn is_node_port(&self) -> bool {
         matches!(self.kind, ExposureKind::NodePort | ExposureKind::ImplicitNodePort)
     }
@@ -66,7 +70,7 @@ impl<'a> Judge<'a> {
         let client = client.map_err(|_| format!("{:?} is not an address", query.client))?;
         let mut answer = ExposureAnswer::default();
         if client.is_some_and(|client| self.is_inside(client)) {
-            return Ok(answer);
+            return Ok(ExposureAnswer { is_client_inside: true, ..answer });
         }
         let mut samples = BTreeMap::new();
         for name in &query.services {
@@ -83,7 +87,10 @@ impl<'a> Judge<'a> {
                     // Most Services have no source ranges, and so share their sample clients.
                     let key = (family, plan.source_ranges.clone());
                     let clients = samples.entry(key).or_insert_with(|| self.clients(family, &plan.source_ranges));
-                    for frontend in self.frontends(service, &plan, family) {
+                    let is_for_routed_client = client.is_some() && !plan.is_external();
+                    let frontends =
+                        if is_for_routed_client { cluster_ips(&plan) } else { self.frontends(service, &plan, family) };
+                    for frontend in frontends {
                         let verdict = self.verdict(&frontend, clients, client, query.only_open_public_node_ports);
                         judged.extend(verdict.map(|verdict| to_wire(name, &frontend, verdict)));
                     }
@@ -159,11 +166,11 @@ impl<'a> Judge<'a> {
 
     fn passage(&self, frontend: &Frontend<'_>, client: IpAddr, stranger: IpAddr) -> Passage {
         let plan = frontend.plan;
-        let is_restricted = frontend.kind != ExposureKind::ExternalIp && !plan.source_ranges.is_empty();
+        let is_restricted = frontend.heeds_source_ranges() && !plan.source_ranges.is_empty();
         if is_restricted && !plan.source_ranges.iter().any(|range| range.contains(&client)) {
             return Passage::Stopped("loadBalancerSourceRanges".to_owned());
         }
-        if plan.external_local && plan.local.is_empty() && plan.has_endpoints {
+        if plan.is_external() && plan.external_local && plan.local.is_empty() && plan.has_endpoints {
             return Passage::Stopped("externalTrafficPolicy Local while the node has no endpoint".to_owned());
         }
         let sent = Packet {
@@ -176,7 +183,7 @@ impl<'a> Judge<'a> {
             established: false,
             translated: false,
         };
-        let is_requested = frontend.kind != ExposureKind::ImplicitNodePort;
+        let is_requested = !matches!(frontend.kind, ExposureKind::ImplicitNodePort | ExposureKind::ClusterIp);
         match self.firewall.admit(&sent, stranger, is_requested) {
             stopped @ Passage::Stopped(_) => stopped,
             passage => passage.min(self.as_translated(plan, &sent)),
@@ -185,17 +192,16 @@ impl<'a> Judge<'a> {
 
     /// Returns the best that becomes of the packet on its way to an endpoint.
     fn as_translated(&self, plan: &PortPlan, sent: &Packet) -> Passage {
-        // IPVS translates after the input hook, where its own chains accept the packet in iptables.
+        // IPVS translates after the input hook. Its own chain accepts the packet in iptables, unless that is turned off.
         if self.is_ipvs {
-            return self
-                .firewall
-                .host
-                .native
-                .passage(Hook::Input, &Packet { destination_is_local: true, ..sent.clone() });
+            let host = &self.firewall.host;
+            let rules = if self.facts.host.leave_firewall_closed { &host.all } else { &host.native };
+            return rules.passage(Hook::Input, &Packet { destination_is_local: true, ..sent.clone() });
         }
         // One endpoint stands for all that are behind the same interface.
         let mut by_interface = BTreeMap::new();
-        for backend in plan.external_backends() {
+        let backends = if plan.is_external() { plan.external_backends() } else { plan.internal_backends() };
+        for backend in backends {
             let ip = backend.address.ip();
             let is_local = self.facts.node_ips.contains(&ip);
             let out_interface = if is_local { None } else { self.interface_to(ip) };
@@ -222,6 +228,11 @@ impl<'a> Judge<'a> {
         let route = self.network.route_to(ip.into())?;
         self.network.name(*self.network.interfaces_of(route).first()?)
     }
+}
+
+fn cluster_ips(plan: &PortPlan) -> Vec<Frontend<'_>> {
+    let at = |ip: &IpAddr| Frontend { kind: ExposureKind::ClusterIp, address: SocketAddr::new(*ip, plan.port), plan };
+    plan.cluster_ips.iter().map(at).collect()
 }
 
 fn to_wire(service: &str, frontend: &Frontend<'_>, verdict: Verdict) -> ExposedFrontend {

@@ -147,7 +147,7 @@ fn local_policy_closes_a_node_without_an_endpoint() {
 #[test]
 fn container_is_no_outside_client_and_a_late_service_is_left_out() {
     let query = ExposureQuery { client: "172.17.0.2".into(), ..ExposureQuery::default() };
-    assert_eq!(answer(&firewall("", ""), load_balancer(|_| {}), query, true), ExposureAnswer::default());
+    assert!(answer(&firewall("", ""), load_balancer(|_| {}), query, true).is_client_inside);
     let late = answer(&firewall("", ""), load_balancer(|_| {}), ExposureQuery::default(), false);
     assert_eq!(late.left_out, ["default/web"]);
 }

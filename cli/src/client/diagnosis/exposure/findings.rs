@@ -76,7 +76,10 @@ impl Exposure {
     pub fn explain_client(&self, service: &Service, client: IpAddr) -> Option<Finding> {
         let path = service_path(service);
         let frontends = self.frontends_of(&path);
-        if frontends.is_empty() {
+        // Where nothing stops a client at a ClusterIP, it still needs a route, of which the nodes know nothing.
+        let says_nothing =
+            |it: &Judged| it.frontend.kind() == ExposureKind::ClusterIp && it.frontend.audience() == Audience::Anyone;
+        if self.is_client_inside || frontends.iter().all(says_nothing) {
             return None;
         }
         let verdict = |frontend: &ExposedFrontend| match frontend.audience() {
@@ -92,7 +95,7 @@ impl Exposure {
         let (namespace, name) = path.split_once('/')?;
         let hint = format!("fairlead describe service {name} -n {namespace}");
         let finding = if is_stopped_everywhere && gaps.is_empty() {
-            Finding::wrong(format!("{client} is stopped at every address of the Service outside the cluster"), hint)
+            Finding::wrong(format!("{client} is stopped at every address at which it can reach the Service"), hint)
         } else if audiences.contains(&Audience::Nobody) {
             Finding::warn(format!("{client} is stopped at some addresses of the Service"), hint)
         } else if audiences.contains(&Audience::Unknown) || !gaps.is_empty() {

@@ -131,6 +131,7 @@ fn kind_name(frontend: &ExposedFrontend) -> &'static str {
         ExposureKind::LoadBalancer => "LoadBalancer",
         ExposureKind::ExternalIp => "ExternalIP",
         ExposureKind::NodePort | ExposureKind::ImplicitNodePort => "NodePort",
+        ExposureKind::ClusterIp => "ClusterIP",
         ExposureKind::Unspecified => "frontend",
     }
 }

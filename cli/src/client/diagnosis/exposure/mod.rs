@@ -56,6 +56,8 @@ pub struct Exposure {
     answered: BTreeMap<String, BTreeSet<String>>,
     /// The other nodes, each with the reason.
     unanswered: BTreeMap<String, String>,
+    /// Whether a node knows the query's client as a part of the cluster.
+    is_client_inside: bool,
 }
 
 impl Exposure {
@@ -81,6 +83,7 @@ impl Exposure {
                 let of_service = exposure.frontends.entry(frontend.service.clone()).or_default();
                 of_service.push(Judged { node: node.clone(), frontend });
             }
+            exposure.is_client_inside |= judged.is_client_inside;
             exposure.unanswered.remove(&node);
             exposure.answered.insert(node, judged.left_out.into_iter().collect());
         }

@@ -35,7 +35,7 @@ fn implicit(address: &str, audience: Audience) -> ExposedFrontend {
 }
 
 fn response(node: &str, frontends: Vec<ExposedFrontend>) -> NodeDataplane {
-    let exposure = Some(ExposureAnswer { frontends, left_out: Vec::new() });
+    let exposure = Some(ExposureAnswer { frontends, ..ExposureAnswer::default() });
     NodeDataplane { node: node.into(), answer: Some(DataplaneAnswer { exposure, ..DataplaneAnswer::default() }) }
 }
 
@@ -148,4 +148,14 @@ fn client_fails_only_if_it_is_stopped_everywhere() {
     assert_eq!(explain(Audience::Nobody, Audience::Anyone).level, Level::Warn);
     assert_eq!(explain(Audience::Anyone, Audience::Nobody).level, Level::Note);
     assert!(explain(Audience::Unknown, Audience::Nobody).incomplete);
+}
+
+#[test]
+fn client_that_any_node_knows_is_not_from_outside() {
+    let stopped = || response("n1", vec![frontend(ExposureKind::ClusterIp, "10.96.0.5:80", Audience::Nobody)]);
+    let mut own_host = response("n2", Vec::new());
+    own_host.answer.get_or_insert_default().exposure.get_or_insert_default().is_client_inside = true;
+    let explain = |responses| Exposure::new(Ok(responses), []).explain_client(&load_balancer(""), [10, 0, 0, 7].into());
+    assert_eq!(explain(vec![stopped()]).map(|finding| finding.level), Some(Level::Wrong));
+    assert_eq!(explain(vec![stopped(), own_host]), None);
 }
