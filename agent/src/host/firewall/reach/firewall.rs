@@ -46,8 +46,12 @@ impl Firewall {
         let defaults = self.obstacles(&Packet { source: Some(stranger), destination, ..sent.clone() }).certain;
         let denial = certain.iter().find(|rule| !defaults.contains(rule));
         let default = certain.first().filter(|_| !is_requested);
-        let culprit = denial.or(default).or(doubtful.first());
-        Passage::Stopped(culprit.map_or(SOME_RULE, String::as_str).to_owned())
+        // A set of the host's is listed without its elements, so the client may be in it. A stranger is not.
+        let suspect = doubtful.first().filter(|_| default.is_none() || sent.source != Some(stranger));
+        Passage::Stopped(match (denial, default, suspect) {
+            (None, Some(default), Some(suspect)) => format!("{suspect}, or else by {default}"),
+            _ => denial.or(default).or(suspect).map_or(SOME_RULE, String::as_str).to_owned(),
+        })
     }
 
     /// Returns what the host's input and forward chains would hold against `sent`.
