@@ -97,7 +97,8 @@ impl DataplaneQueries {
         reach: Option<&Reach>,
         query: &ExposureQuery,
     ) -> DataplaneAnswer {
-        match reach.map_or(Ok(ExposureAnswer::default()), |reach| reach.answer(query, &self.facts())) {
+        let view = self.shared.with_view(|view| excerpt(view, &query.services));
+        match reach.map_or(Ok(ExposureAnswer::default()), |reach| reach.answer(query, &view, &self.facts())) {
             Ok(exposure) => DataplaneAnswer { exposure: Some(exposure), ..answer },
             Err(error) => DataplaneAnswer { error, ..answer },
         }
@@ -184,6 +185,15 @@ impl DataplaneQueries {
             pod_routes: self.shared.with_view(describe),
         })
     }
+}
+
+/// Copies the nodes and the named Services, so that the view is not locked while they are judged.
+fn excerpt(view: &NodeView, services: &[String]) -> NodeView {
+    let mut excerpt = NodeView::default();
+    excerpt.nodes = view.nodes.clone();
+    let named = services.iter().filter_map(|name| view.services.get_key_value(&NamespacedName::parse(name)));
+    excerpt.services = named.map(|(name, service)| (name.clone(), service.clone())).collect();
+    excerpt
 }
 
 /// Parses and validates the packet that a query describes.

@@ -102,7 +102,7 @@ impl Startup {
 
         // The host comes first, because the features report their problems as its conditions.
         let host_options = host_options(&config, &options, mode, &inventory, other_node_ip.clone());
-        let reach = (mode != "dry-run").then(|| Reach::new(host_options.clone(), shared.clone()));
+        let reach = (mode != "dry-run").then(|| Reach::new(host_options.clone()));
         let host = match mode {
             "dry-run" => Host::unmanaged(node_ip),
             _ => Host::start(host_options, &config.servers, node_ip, &mut tasks, &cancel).await?,

@@ -8,13 +8,12 @@ mod judge;
 #[cfg(test)]
 mod tests;
 
-use crate::cluster::view::shared::SharedView;
 use crate::host::Options;
 use crate::kernel::linux::{RouteSocket, in_namespace};
 use crate::plan::NodeFacts;
 use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::v1::{ExposureAnswer, ExposureQuery};
-use fairlead_proto::view::{NamespacedName, NodeView};
+use fairlead_proto::view::NodeView;
 use firewall::Firewall;
 use judge::Judge;
 use std::sync::{Arc, Mutex};
@@ -33,21 +32,25 @@ type KeptRules = (Arc<Firewall>, Instant);
 #[derive(Clone)]
 pub(crate) struct Reach {
     options: Options,
-    shared: Arc<SharedView>,
     /// The lock also makes queries read one at a time.
     kept_rules: Arc<Mutex<Option<KeptRules>>>,
 }
 
 impl Reach {
-    pub(crate) fn new(options: Options, shared: Arc<SharedView>) -> Self {
-        Self { options, shared, kept_rules: Arc::default() }
+    pub(crate) fn new(options: Options) -> Self {
+        Self { options, kept_rules: Arc::default() }
     }
 
     /// Answers a query. Blocks while it reads the firewall.
     ///
     /// # Errors
     /// Returns why the query is invalid, or the host cannot be read.
-    pub(crate) fn answer(&self, query: &ExposureQuery, facts: &NodeFacts) -> Result<ExposureAnswer, String> {
+    pub(crate) fn answer(
+        &self,
+        query: &ExposureQuery,
+        view: &NodeView,
+        facts: &NodeFacts,
+    ) -> Result<ExposureAnswer, String> {
         let read = || {
             let network = RouteSocket::open().and_then(|mut socket| socket.read());
             let network = network.map_err(|error| format!("the host's addresses cannot be read: {error}"))?;
@@ -56,8 +59,7 @@ impl Reach {
         };
         let (network, rules) =
             in_namespace(self.options.namespace.as_deref(), read).map_err(|error| error.to_string())??;
-        let view = self.shared.with_view(|view| excerpt(view, &query.services));
-        let judge = Judge::new(&view, facts, &network, &rules, self.options.is_ipvs);
+        let judge = Judge::new(view, facts, &network, &rules, self.options.is_ipvs);
         let deadline = Instant::now() + JUDGING_TIME;
         judge.answer(query, || Instant::now() < deadline)
     }
@@ -73,13 +75,4 @@ impl Reach {
         *kept = (elapsed >= SLOW_READ).then(|| (rules.clone(), started + elapsed * REUSE_FACTOR));
         Ok(rules)
     }
-}
-
-/// Copies the nodes and the named Services, so that the view is not locked while they are judged.
-fn excerpt(view: &NodeView, services: &[String]) -> NodeView {
-    let mut excerpt = NodeView::default();
-    excerpt.nodes = view.nodes.clone();
-    let named = services.iter().filter_map(|name| view.services.get_key_value(&NamespacedName::parse(name)));
-    excerpt.services = named.map(|(name, service)| (name.clone(), service.clone())).collect();
-    excerpt
 }

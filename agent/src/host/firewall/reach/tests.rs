@@ -1,3 +1,5 @@
+//! Tests the verdicts on a node with a private and a public address.
+
 use super::firewall::Firewall;
 use super::judge::Judge;
 use crate::host::firewall::programs::Rules;

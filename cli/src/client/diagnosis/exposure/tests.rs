@@ -1,3 +1,5 @@
+//! Tests the lines and findings that the nodes' answers lead to.
+
 use super::*;
 use crate::client::diagnosis::findings::Level;
 use fairlead_proto::v1::{
