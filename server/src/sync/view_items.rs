@@ -2,7 +2,7 @@
 
 use crate::machine::derive::ZONE_LABEL;
 use fairlead_proto::model::CLUSTER_IP_NONE;
-use fairlead_proto::model::{annotations, assignment, pod_network, workload};
+use fairlead_proto::model::{annotations, assignment, pod_network, pool, workload};
 use fairlead_proto::v1::{
     Condition, Endpoint, EndpointPort, Node, NodeItem, ObjectMeta, Pod, PodStatus, Service, ServiceItem,
 };
@@ -70,7 +70,8 @@ pub fn service_item(service: &Service) -> Option<ServiceItem> {
     } else {
         0
     };
-    let assignments = (!service.assignments.is_empty())
+    // An empty list tells the nodes that the NodePorts are not meant for another load balancer.
+    let assignments = (!service.assignments.is_empty() || waits_for_pool_address(service))
         .then(|| (assignment::ITEM_KEY.to_owned(), assignment::encode(&service.assignments)));
     // Translating an address that may be another machine's would cut the nodes off from that machine.
     let is_probing = |ip: &str| service.assignments.iter().any(|assignment| assignment.probing && assignment.ip == ip);
@@ -106,6 +107,13 @@ pub fn service_item(service: &Service) -> Option<ServiceItem> {
             .chain(assignments)
             .collect(),
     })
+}
+
+/// Returns whether a pool is responsible for the Service, but has no address for it.
+fn waits_for_pool_address(service: &Service) -> bool {
+    let mut conditions = service.status.iter().flat_map(|status| &status.conditions);
+    let shortages = [pool::reason::POOL_EXHAUSTED, pool::reason::ADDRESS_UNAVAILABLE];
+    conditions.any(|it| it.r#type == pool::ADDRESS_ASSIGNED && shortages.contains(&it.reason.as_str()))
 }
 
 /// Reduces a pod to what its node's agent needs: the data to probe it, its stored Ready condition, and the annotations

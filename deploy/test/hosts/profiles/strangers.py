@@ -189,6 +189,9 @@ def strangers(case, firewall):
     case.expect_working("nodes and containers", members)
     set_services(case, "NodePort")
     expect("the type NodePort opens its port", ["NodePort"], ["NodePort", *own_port])
+    set_services(case, "LoadBalancer", dict.fromkeys(CLUSTER_IPS, LAN_ADDRESSES["local"]))
+    node_ports = [flow for flow in host.scan(host.stranger, []) if flow.port in PORTS]
+    case.expect_traffic("a Service that waits for its address opens nothing", node_ports)
     set_services(case, "LoadBalancer", PUBLIC_ADDRESSES)
     expect("a public address opens only itself", ["public address"], own_port)
 

@@ -39,9 +39,9 @@ pub(crate) enum Exposure {
 
 /// Returns the frontends of a Service.
 pub(crate) fn of_service(item: &ServiceItem) -> BTreeMap<Frontend, Exposure> {
-    // Without an address from a pool, the NodePorts are how somebody else's load balancer reaches the Service.
-    let has_pool_address = item.annotations.contains_key(assignment::ITEM_KEY);
-    let of_node_ports = if has_pool_address { Exposure::Implicit } else { Exposure::Requested };
+    // Unless a pool serves the Service, its NodePorts are how another load balancer reaches it.
+    let is_served_by_pool = item.annotations.contains_key(assignment::ITEM_KEY);
+    let of_node_ports = if is_served_by_pool { Exposure::Implicit } else { Exposure::Requested };
     let addresses = item.external_ips.iter().chain(&item.load_balancer_ips);
     let addresses: Vec<IpAddr> = addresses.filter_map(|address| address.parse().ok()).collect();
 
