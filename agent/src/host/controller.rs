@@ -3,6 +3,8 @@
 //! [`HostController`] turns host changes into new facts for rule planning, and applies the host settings once the rules
 //! are installed. Both happen before the loop acknowledges a revision.
 
+mod firewall;
+
 use super::node_address::{self, Hints};
 use crate::host::bridges::{self, HostState};
 use crate::host::conditions::{self, Reporter};
@@ -138,11 +140,6 @@ impl HostController {
             inbound: None,
             surface: None,
         }
-    }
-
-    pub(super) fn with_inbound(mut self, inbound: Inbound) -> Self {
-        self.inbound = Some(inbound);
-        self
     }
 
     pub(super) fn reporter(&self) -> Reporter {
@@ -379,32 +376,6 @@ impl HostController {
         });
     }
 
-    /// Applies the host's firewall to the frontends that the kernel is about to get, so that none is open for a moment.
-    pub(crate) fn protect_new_frontends(&mut self, facts: &NodeFacts) {
-        if !self.settings_are_stale {
-            return;
-        }
-        let mut surface = self.current_surface(facts);
-        // The former frontends are still served until the update is complete.
-        for (frontend, exposure) in self.surface.iter().flat_map(|former| &former.frontends) {
-            surface.frontends.entry(*frontend).or_insert(*exposure);
-        }
-        self.protect(surface);
-    }
-
-    fn current_surface(&self, facts: &NodeFacts) -> Surface {
-        let (usage, _) = &*self.outputs.firewall.borrow();
-        let frontends = usage.frontends.values().flatten().map(|(frontend, exposure)| (*frontend, *exposure));
-        Surface::new(frontends.collect(), facts, &self.network, &self.peers.all)
-    }
-
-    fn protect(&mut self, surface: Surface) {
-        if let Some(inbound) = self.inbound.as_ref().filter(|_| self.surface.as_ref() != Some(&surface)) {
-            inbound.protect(surface.clone());
-            self.surface = Some(surface);
-        }
-    }
-
     /// Applies the host settings and reports the conditions. The kernel must hold the rules for `facts` in these families.
     pub fn apply(&mut self, facts: &NodeFacts, families: Vec<Family>) {
         if !self.settings_are_stale && self.families == families {
@@ -412,7 +383,7 @@ impl HostController {
         }
         self.settings_are_stale = false;
         self.families = families;
-        self.protect(self.current_surface(facts));
+        self.protect_current_frontends(facts);
 
         let advertised = self.advertised();
         let mut host_conditions = self.apply_settings(facts);
@@ -473,24 +444,6 @@ impl HostController {
         self.record.assigned = advertised.iter().copied().filter(was_ever_assigned).collect();
         let lost = self.record.assigned.iter().copied().find(|ip| !is_assigned(ip));
         conditions::node_address(lost)
-    }
-
-    /// Tells the firewall task what the installed rules were planned for.
-    fn notify_firewall(&self, facts: &NodeFacts) {
-        let context = Context {
-            network: self.network.clone(),
-            node_ips: facts.node_ips.clone(),
-            peers: self.peers.all.clone(),
-            published: self.record.published.values().flatten().copied().collect(),
-            is_ipvs: self.options.is_ipvs,
-        };
-        self.outputs.firewall.send_modify(|(usage, current)| {
-            usage.nodes.clone_from(&self.peers.by_node);
-            usage.servers.clone_from(&facts.servers);
-            usage.internal_cidrs.clone_from(&facts.local_cidrs);
-            usage.pod_transport = self.pod_transport;
-            *current = Some(context);
-        });
     }
 
     /// Tells the task for bridges what the installed rules were planned for.
