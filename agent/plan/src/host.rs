@@ -20,7 +20,7 @@ pub struct HostFacts {
     pub resolvers: Vec<IpAddr>,
     /// Gateways, resolvers, servers and other nodes. IPVS mode does not make these addresses local.
     pub other_hosts: BTreeSet<IpAddr>,
-    /// Families with addresses on several interfaces. The source address that the kernel picks for a ClusterIP may be
+    /// Families with addresses in several networks. The source address that the kernel picks for a ClusterIP may be
     /// wrong for the endpoint, so the node's own connections are masqueraded.
     pub multihomed: Vec<Family>,
     /// Bridge networks of containers with published ports, and other links behind the host. Service traffic within one

@@ -27,7 +27,7 @@ pub fn infrastructure(network: &Network) -> impl Iterator<Item = IpAddr> {
     network.routes.iter().flat_map(|route| &route.gateways).chain(&network.resolvers).copied()
 }
 
-/// The families in which the host has several interfaces.
+/// The families in which the host has several interfaces or networks.
 #[must_use]
 pub fn multihomed(network: &Network) -> Vec<Family> {
     Family::ALL.into_iter().filter(|family| network.is_multihomed(*family)).collect()

@@ -184,16 +184,20 @@ impl Network {
         self.addresses.iter().filter(|address| address.is_stable && !self.is_container_bridge(address.interface))
     }
 
-    /// True if the host has addresses of this family on more than one interface, not counting container bridges.
+    /// True if the host has addresses of this family on more than one interface or in more than one network, not counting
+    /// container bridges.
     #[must_use]
     pub fn is_multihomed(&self, family: Family) -> bool {
         let mut interfaces = BTreeSet::new();
-        for address in self.external_addresses() {
-            if Family::from_ip(address.net.addr()) == family {
-                interfaces.insert(address.interface);
+        let mut networks = BTreeSet::new();
+        for address in self.external_addresses().filter(|address| Family::from_ip(address.net.addr()) == family) {
+            interfaces.insert(address.interface);
+            // An address without a subnet is often a floating one, which comes and goes.
+            if address.net.prefix_len() < address.net.max_prefix_len() {
+                networks.insert(address.net.trunc());
             }
         }
-        interfaces.len() > 1
+        interfaces.len() > 1 || networks.len() > 1
     }
 
     /// Every address of the node. The advertised ones come first, since the first of a family is the source address of the
@@ -301,6 +305,15 @@ pub(crate) mod tests {
         assert!(!host(&[("eth0", "10.0.0.1/24"), ("docker0", "172.17.0.1/16")]).is_multihomed(Family::V4));
         let two = host(&[("eth0", "10.0.0.1/24"), ("br0", "198.51.100.2/24")]);
         assert_eq!(Family::ALL.map(|family| two.is_multihomed(family)), [true, false]);
+    }
+
+    #[test]
+    fn second_network_on_one_interface_counts_as_multihomed() {
+        let mut network = host(&[("eth0", "198.51.100.2/24")]);
+        for (net, is_multihomed) in [("198.51.100.3/24", false), ("192.0.2.9/32", false), ("10.0.0.2/24", true)] {
+            network.addresses.push(Address { net: net.parse().unwrap(), ..network.addresses[0] });
+            assert_eq!(network.is_multihomed(Family::V4), is_multihomed, "{net}");
+        }
     }
 
     #[test]
