@@ -225,7 +225,7 @@ ls -A /run | grep -i fairlead || true
 systemctl list-unit-files --no-legend --no-pager | sort
 systemctl list-units --no-legend 'fairlead*'
 getent passwd; getent group
-nft list ruleset; iptables-save; ip6tables-save 2> /dev/null | grep -v '^#'
+nft --stateless list ruleset; iptables-save; ip6tables-save 2> /dev/null | grep -v '^#'
 ip rule; ip -br link 2> /dev/null | awk '{sub(/@.*/, "", $1); print $1}'
 sysctl net.ipv4.ip_forward net.ipv4.conf.all.route_localnet net.netfilter.nf_conntrack_max
 PICTURE
