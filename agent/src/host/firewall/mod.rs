@@ -163,7 +163,7 @@ impl Firewall {
         }
     }
 
-    /// Copies the host's rules again, and returns whether that worked. A failure is reported as a condition.
+    /// Copies the host's rules again, and returns whether no polling is needed. A failure is reported as a condition.
     async fn sync_inbound(&self) -> bool {
         let (inbound, chains) = (self.inbound.clone(), self.accept_chains.clone());
         let follow = move || {

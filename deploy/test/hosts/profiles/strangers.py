@@ -1,6 +1,7 @@
 """What outsiders reach on a host whose firewall denies by default, and what its bans keep out."""
 
 import contextlib
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 from deploy.harness.namespaces import WORK
@@ -21,7 +22,7 @@ from deploy.test.hosts.public_host import (
     PUBLIC_INTERFACE,
     PublicHost,
 )
-from deploy.test.hosts.traffic import connect, flows
+from deploy.test.hosts.traffic import connect, flows, send
 
 NFT_KEYWORDS = {4: "ip", 6: "ip6"}
 PORTS = sorted(NODE_PORTS.values())
@@ -56,10 +57,21 @@ def iptables_ban(chain, condition="-s {ip}"):
     return tuple(f"{{iptables}} {verb} {chain} {condition} -j DROP" for verb in ("-I", "-D"))
 
 
+BAN_BY_MARK = tuple(
+    f"{{iptables}} -t mangle {verb} PREROUTING -s {{ip}} -j MARK --set-mark 5; {rule}"
+    for verb, rule in zip(("-A", "-D"), iptables_ban("INPUT", "-m mark --mark 5"), strict=True)
+)
+
+
 class Ufw:
     open_ports = "; ".join(f"ufw allow {port}" for port in (SERVICE_PORT, *PORTS))
     admit = "ufw route allow from {ip}"
-    bans = (("ufw prepend deny from {ip}", "ufw delete deny from {ip}"), iptables_ban("INPUT"), iptables_ban("FORWARD"))
+    bans = (
+        ("ufw prepend deny from {ip}", "ufw delete deny from {ip}"),
+        iptables_ban("INPUT"),
+        iptables_ban("FORWARD"),
+        BAN_BY_MARK,
+    )
     deny_port = f"ufw deny {SERVICE_PORT}"
     deny_interface = f"ufw insert 1 deny in on {PUBLIC_INTERFACE}"
     reload = "ufw reload"
@@ -113,8 +125,9 @@ def start(case, firewall, with_docker=True):
     case.add_backend(case.n1, "local", LOCAL_PORT)
     case.add_backend(case.n2, "remote", REMOTE_PORT)
     outsiders = (host.stranger, host.banned, host.neighbour)
-    # The same scan is repeated after `agent cleanup`, and with the Services deleted while the agent runs.
-    scans = [flow for client in outsiders for flow in host.scan(client, ["ssh"])]
+    # The same scan is repeated with the Services deleted, and after `agent cleanup`. It leaves out the public addresses,
+    # because the router remembers their owner, whose firewall may then reject what had got no answer before.
+    scans = [flow for client in outsiders for flow in host.scan(client, ["ssh"]) if "public address" not in flow.name]
     case.start(scans + flows("from the LAN", case.lan, case.n1.ip, SSH_PORT, "n1"))
     for name, addresses in (("lan", LAN_ADDRESSES), ("public", PUBLIC_ADDRESSES)):
         listed = ",".join(ip for both in addresses.values() for ip in both.values())
@@ -242,6 +255,25 @@ def bans(case, firewall):
     set_services(case, "NodePort")
     case.n1.shell(firewall.deny_interface)
     case.expect_traffic("a denied interface", host.scan(host.stranger, []) + to_cluster_ips(case.n1))
+    forget_unrelated(case, lambda flow: flow.source is not None)
+
+
+@profile("bans-firewalld-reload", "a ban holds while firewalld reloads", excluded=NO_NFTABLES)
+def ban_during_reload(case):
+    firewall = Firewalld()
+    host, _ = start(case, firewall, with_docker=False)
+    set_services(case, "NodePort")
+    ban, _ = firewall.bans[0]
+    case.n1.shell(for_each(ban, host.banned.sources) + "; firewall-cmd --runtime-to-permanent")
+    of_banned = host.scan(host.banned, [])
+    case.expect_traffic("the ban holds", of_banned + host.scan(host.stranger, ["ssh", "NodePort"]))
+    with ThreadPoolExecutor() as pool:
+        reloads = pool.submit(case.n1.shell, "for _ in 1 2 3; do firewall-cmd --reload; sleep 1; done")
+        leaks = []
+        while not reloads.done():
+            leaks += [str(flow) for flow, outcome in send(of_banned).items() if outcome.delivered]
+        reloads.result()
+    case.expect("no request of the banned client arrives", leaks)
     forget_unrelated(case, lambda flow: flow.source is not None)
 
 

@@ -98,8 +98,10 @@ impl<'a> Copier<'a> {
         let mut may_return = false;
         let mut has_effect = false;
         for (index, rule) in rules.iter().enumerate().filter(|(_, rule)| applies(rule, path)) {
-            if rule.is_unsupported {
+            if rule.is_unsupported || (rule.denies_by_mark() && self.table.sets_marks) {
                 self.unsupported.insert(chain);
+            }
+            if rule.is_unsupported {
                 continue;
             }
             let subjects: Subjects = path.subjects.union(&rule.subjects).copied().collect();
@@ -207,6 +209,9 @@ fn applies(rule: &Rule, path: &Path) -> bool {
     if rule.excluded_states.contains(&state) || rule.is_translated.is_some_and(|wanted| wanted != is_translated) {
         return false;
     }
+    if path.is_below_docker_user && rule.verdict != Verdict::Accept && protects_container_addresses(rule, path) {
+        return false;
+    }
     if !rule.names_outgoing_interface {
         return true;
     }
@@ -218,6 +223,15 @@ fn applies(rule: &Rule, path: &Path) -> bool {
     // A client that may be forwarded somewhere is not banned by a denial that follows.
     let is_selective = !rule.subjects.is_empty() || rule.excluded_states.contains(&State::New);
     matches!(path.purpose, Purpose::Denials(_)) && rule.verdict == Verdict::Accept && is_selective
+}
+
+/// Returns whether a rule of `DOCKER-USER` names a destination and no sender. It would see a container's address there.
+/// ufw-docker closes all private networks in this way, which says nothing about a Service that has a private address.
+fn protects_container_addresses(rule: &Rule, path: &Path) -> bool {
+    let names = |subject| rule.subjects.contains(&subject) || path.subjects.contains(&subject);
+    let names_dialled_address = rule.matches.contains("--ctorigdst ") || rule.matches.contains("ct original");
+    let names_sender = names(Subject::Client) || names(Subject::Interface);
+    rule.subjects.contains(&Subject::Destination) && !names_dialled_address && !names_sender
 }
 
 fn is_accept_copied(purpose: Purpose, subjects: &Subjects) -> bool {

@@ -51,6 +51,7 @@ pub(super) fn parse(program: &str, dump: &str, chain_prefix: &str) -> Option<Tab
                 table.roots.push(Root { chain: chain.to_owned(), hook, policy_drops: *policy == "DROP" });
             }
             ["-A", chain, words @ ..] if !is_ignored_chain(chain, chain_prefix) => {
+                table.sets_marks |= words.windows(2).any(|pair| matches!(pair, ["-j", "MARK" | "CONNMARK"]));
                 table.chains.entry((*chain).to_owned()).or_default().extend(rule(words, &declared));
             }
             _ => {}
@@ -117,6 +118,7 @@ fn add_group(rule: &mut Rule, group: &[Setting<'_>]) -> Option<()> {
     if module == "comment" {
         return Some(());
     }
+    rule.tests_mark |= matches!(module, "mark" | "connmark");
     rule.is_unsupported |= LATE_MODULES.contains(&module);
 
     let mut kept = Vec::new();

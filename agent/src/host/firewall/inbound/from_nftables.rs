@@ -56,6 +56,14 @@ impl<'a> Listed<'a> {
         self.objects("chain").filter_map(root).collect()
     }
 
+    /// Returns whether one rule adds to a set, and another looks packets up in it.
+    pub fn reads_set_that_rules_fill(&self) -> bool {
+        let rules: Vec<Vec<&str>> = self.objects("chain").flat_map(|(_, rules)| rules).collect();
+        let uses = rules.iter().flat_map(|words| words.windows(2)).filter(|pair| pair[1].starts_with('@'));
+        let (writes, reads): (Vec<_>, Vec<_>) = uses.partition(|pair| matches!(pair[0], "add" | "update"));
+        writes.iter().any(|write| reads.iter().any(|read| read[1] == write[1]))
+    }
+
     /// Returns the table's rules, and copies of the sets that they use, by name. Those names begin with `set_prefix`.
     pub fn read(&self, set_prefix: &str, chain_prefix: &str) -> (Table, BTreeMap<String, Set>) {
         let family_match = match self.family {
@@ -65,7 +73,7 @@ impl<'a> Listed<'a> {
         };
         let name = format!("nftables table {} {}", self.family, self.name);
         let mut reader = Reader {
-            table: Table { name, family_match, roots: self.roots(), chains: BTreeMap::new() },
+            table: Table { name, family_match, roots: self.roots(), ..Table::default() },
             host_sets: self.objects("set").collect(),
             host_maps: self.objects("map").collect(),
             set_prefix,
@@ -91,6 +99,7 @@ impl<'a> Reader<'a> {
         let mut rules = Vec::new();
         for words in body.iter().filter(|words| !matches!(words[0], "type" | "policy" | "comment")) {
             let words = words.split(|word| *word == "comment").next().unwrap_or_default();
+            self.table.sets_marks |= words.windows(2).any(|pair| pair == ["mark", "set"]);
             if let [conditions @ .., "vmap", map] = words {
                 self.add_verdict_map(conditions, map, &mut rules);
             } else if let [conditions @ .., kind @ ("jump" | "goto"), block] = words

@@ -56,12 +56,19 @@ pub(super) struct Rule {
     pub is_translated: Option<bool>,
     /// Whether the rule also asks for an outgoing interface, which is not known before an endpoint is chosen.
     pub names_outgoing_interface: bool,
+    /// Whether the rule tests the packet mark or the conntrack mark.
+    pub tests_mark: bool,
     /// Whether the rule has a condition that cannot be copied.
     pub is_unsupported: bool,
     pub verdict: Verdict,
 }
 
 impl Rule {
+    /// Returns whether the rule may deny a packet because of a mark.
+    pub fn denies_by_mark(&self) -> bool {
+        self.tests_mark && !matches!(self.verdict, Verdict::Accept | Verdict::Return | Verdict::Continue)
+    }
+
     pub fn add_match(&mut self, text: &str, subject: Option<Subject>) {
         if !self.matches.is_empty() {
             self.matches.push(' ');
@@ -96,6 +103,8 @@ pub(super) struct Table {
     pub name: String,
     /// The condition that selects the table's IP family; empty if none is needed.
     pub family_match: &'static str,
+    /// Whether a rule of the table sets a mark. The copy does not, because that could change the packet's route.
+    pub sets_marks: bool,
     pub roots: Vec<Root>,
     pub chains: BTreeMap<String, Vec<Rule>>,
 }

@@ -79,18 +79,19 @@ impl Inbound {
         Self { options: options.clone(), state: Arc::new(Mutex::new(state)), worker }
     }
 
-    /// Reads the host's rules again and updates the copies. Returns whether that worked. Blocks, and must be called in
-    /// the rules' network namespace.
+    /// Reads the host's rules again and updates the copies. Returns whether they stay current until the kernel announces a
+    /// change. Blocks, and must be called in the rules' network namespace.
     pub(super) fn follow_host(&self, bridges: BTreeSet<String>) -> bool {
         let is_wanted = self.options.applies_firewall;
-        let read = if is_wanted { read::read(&self.options.chain_prefix) } else { Ok(HostTables::default()) };
+        let read = if is_wanted { read::read(&self.options.chain_prefix) } else { Ok(Some(HostTables::default())) };
         let mut state = self.state.locked();
         state.bridges = bridges;
         state.read_error = read.as_ref().err().map(ToString::to_string);
-        if let Ok(tables) = read {
+        if let Ok(Some(tables)) = read {
             state.tables = Some(tables);
         }
-        state.sync()
+        let changes_unannounced = state.tables.as_ref().is_some_and(|tables| tables.has_sets_filled_by_rules);
+        state.sync() && !changes_unannounced
     }
 
     /// Protects this surface instead of the former one. Blocks for at most [`GUARD_WAIT`].
@@ -127,7 +128,7 @@ impl State {
             let mut plan = plan::plan(std::slice::from_ref(table), surface, &self.bridges, &syntax);
             unsupported.append(&mut plan.unsupported);
             if !plan.entry.is_empty() {
-                wanted.insert(place.program(), iptables_chains(plan));
+                wanted.insert(place.program(), iptables_chains(plan, table));
             }
         }
         let mut plan = plan::plan(&tables.nftables, surface, &self.bridges, &syntax::Nftables);
@@ -156,13 +157,18 @@ impl State {
 }
 
 /// Returns the chains for the `mangle` table. iptables does not let a rule drop in `nat`, which would be cheaper.
-fn iptables_chains(plan: Plan) -> Vec<Chain> {
+fn iptables_chains(plan: Plan, copied: &host_rules::Table) -> Vec<Chain> {
     let matches = if plan.sees_established {
         "-m conntrack --ctstate NEW,ESTABLISHED --ctdir ORIGINAL"
     } else {
         "-m conntrack --ctstate NEW"
     };
-    let position = Position::BeforeForeignRules { chain_prefix: None };
+    // The copy comes first, so that no accept skips it, unless it needs the marks that the host's `mangle` rules set.
+    let position = if copied.chains.values().flatten().any(host_rules::Rule::denies_by_mark) {
+        Position::Before(None)
+    } else {
+        Position::BeforeForeignRules { chain_prefix: None }
+    };
     let jump = Jump { from: "PREROUTING", matches: matches.to_owned(), position };
     let entry = Chain { name: HOST_RULES_CHAIN.into(), rules: plan.entry, jumps: vec![jump] };
     let copies = plan.chains.into_iter().map(|(name, rules)| Chain { name: name.into(), rules, jumps: Vec::new() });
@@ -200,6 +206,6 @@ fn condition(error: Option<&str>, unsupported: &[String]) -> Option<HostConditio
     }
     let first = unsupported.first()?;
     let message = format!("{first} has a rule that cannot be applied to Services, so their clients skip it");
-    let fix = "write the rule without named objects, quotas, maps and iptables extensions";
+    let fix = "write the rule without named objects, quotas, maps, iptables extensions and marks from the same table";
     Some(warning("UnsupportedRule", &message, fix))
 }

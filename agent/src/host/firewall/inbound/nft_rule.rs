@@ -151,6 +151,8 @@ fn add_copied_clause(rule: &mut Rule, clause: &[&str], copy_set: &mut CopySet<'_
     // These are named objects, state that a copy would not share, and iptables extensions that nft cannot load.
     rule.is_unsupported |= has(&["name", "quota", "last", "xt"]) || clause.iter().any(|word| word.starts_with('#'));
 
+    rule.tests_mark |= has(&["mark"]);
+
     let mut words = Vec::new();
     let mut previous = "";
     // A counter would make the copy look changed to its keeper.

@@ -4,7 +4,7 @@ use super::from_iptables;
 use super::from_nftables::{self, Listed};
 use super::host_rules::{Root, Table};
 use crate::host::ruleset::uses_nftables_sets;
-use crate::kernel::keeper::{IptablesTable, Set, iptables_tables};
+use crate::kernel::keeper::{IptablesTable, Set, TableFamily, TableId, iptables_tables, table_exists};
 use crate::kernel::linux::{Nftables, run};
 use crate::kernel::{KernelError, catalog};
 use crate::plan::Family;
@@ -13,6 +13,8 @@ use std::collections::BTreeMap;
 
 /// Maximum size of one table's listing, in bytes.
 const MAX_LISTING: usize = 32 << 20;
+/// firewalld closes the host with this table for the time of a reload.
+const FIREWALLD_RELOAD_TABLE: TableId = TableId { family: TableFamily::Inet, name: "firewalld_policy_drop" };
 
 /// The host's rules for incoming and forwarded packets.
 #[derive(Default)]
@@ -21,13 +23,25 @@ pub(super) struct HostTables {
     pub nftables: Vec<Table>,
     /// Copies of the sets that the rules of `nftables` use, by the names that they have there.
     pub sets: BTreeMap<String, Set>,
+    /// Whether a rule looks clients up in a set to which the kernel adds them, which it does not announce.
+    pub has_sets_filled_by_rules: bool,
 }
 
-/// Reads the tables. Blocks.
+/// Reads the tables, or returns `None` while firewalld is reloading and has only a part of its rules. Blocks.
 ///
 /// # Errors
 /// A program failed. One that is not installed is skipped, since the host then manages no rules with it.
-pub(super) fn read(chain_prefix: &str) -> Result<HostTables, KernelError> {
+pub(super) fn read(chain_prefix: &str) -> Result<Option<HostTables>, KernelError> {
+    // A kernel that cannot be asked has no nftables.
+    let is_reloading = || table_exists(FIREWALLD_RELOAD_TABLE).unwrap_or(false);
+    if is_reloading() {
+        return Ok(None);
+    }
+    let tables = read_tables(chain_prefix);
+    if is_reloading() { Ok(None) } else { tables.map(Some) }
+}
+
+fn read_tables(chain_prefix: &str) -> Result<HostTables, KernelError> {
     let mut tables = HostTables::default();
     for place in iptables_tables("filter")? {
         // iptables-save prints a rule that was written with nft without its sets, which changes its meaning.
@@ -55,6 +69,7 @@ pub(super) fn read(chain_prefix: &str) -> Result<HostTables, KernelError> {
         for whole in from_nftables::tables(&listing) {
             let (mut table, sets) = whole.read(&format!("host{}-", tables.nftables.len()), chain_prefix);
             table.roots.retain(|root| !tables.has_from_iptables(&whole, root));
+            tables.has_sets_filled_by_rules |= whole.reads_set_that_rules_fill();
             tables.nftables.push(table);
             tables.sets.extend(sets);
         }

@@ -1,3 +1,5 @@
+//! Tests of which rules are copied, from the listings of real firewalls and from single rules.
+
 use super::copy::{Copier, Purpose};
 use super::frontends::{Exposure, Frontend};
 use super::host_rules::{State, Table};
@@ -160,6 +162,24 @@ fn an_outgoing_interface_matters_only_for_containers_and_for_exceptions() {
 }
 
 #[test]
+fn docker_user_keeps_addresses_of_containers_to_itself() {
+    let table = iptables(&[
+        "FORWARD -j DOCKER-USER",
+        "DOCKER-USER -d 10.0.0.0/8 -p udp -m udp --dport 0:32767 -j DROP",
+        "DOCKER-USER -d 10.0.0.0/8 -i eth1 -j DROP",
+        "DOCKER-USER -m conntrack --ctorigdst 10.0.0.200 -j DROP",
+    ]);
+    assert_eq!(iptables_bans(&table), ["-d 10.0.0.0/8 -i eth1", "-m conntrack --ctorigdst 10.0.0.200"]);
+}
+
+#[test]
+fn only_a_set_that_is_both_filled_and_read_needs_polling() {
+    let needs_polling = |rules| from_nftables::tables(&listing(rules, ""))[0].reads_set_that_rules_fill();
+    assert!(needs_polling("ip saddr @trap drop\ntcp dport 23 add @trap { ip saddr } drop"));
+    assert!(!needs_polling("ip saddr @banned drop\nupdate @rates { ip saddr limit rate over 5/second } drop"));
+}
+
+#[test]
 fn opening_a_port_does_not_open_internal_addresses() {
     let admitted = |chain: &str, purpose| {
         let conditions = ["-p tcp -m tcp --dport 80", "-d 10.96.0.7/32 -p tcp -m tcp --dport 81", "-i eth1", "-p udp"];
@@ -221,7 +241,12 @@ fn sets_are_copied_without_their_state() {
 
 #[test]
 fn a_rule_that_cannot_be_copied_is_named() {
-    for rule in ["ip saddr 192.0.2.1 limit name \"slow\" drop", "xt match \"recent\" drop", "ip saddr @missing drop"] {
+    for rule in [
+        "ip saddr 192.0.2.1 limit name \"slow\" drop",
+        "xt match \"recent\" drop",
+        "ip saddr @missing drop",
+        "ip saddr 192.0.2.1 meta mark set 0x5\nmeta mark 0x5 drop",
+    ] {
         let plan = planned(&[nftables(rule, "")], &Nftables);
         assert_eq!(plan.unsupported, ["chain input of nftables table inet filter"], "{rule}");
     }
