@@ -125,8 +125,8 @@ def start(case, firewall, with_docker=True):
     case.add_backend(case.n1, "local", LOCAL_PORT)
     case.add_backend(case.n2, "remote", REMOTE_PORT)
     outsiders = (host.stranger, host.banned, host.neighbour)
-    # The same scan is repeated with the Services deleted, and after `agent cleanup`. It leaves out the public addresses,
-    # because the router remembers their owner, whose firewall may then reject what had got no answer before.
+    # The same scan is repeated with the Services deleted, and after `agent cleanup`. It leaves out the public
+    # addresses. The router remembers their owner, whose firewall may then reject what had got no answer before.
     scans = [flow for client in outsiders for flow in host.scan(client, ["ssh"]) if "public address" not in flow.name]
     case.start(scans + flows("from the LAN", case.lan, case.n1.ip, SSH_PORT, "n1"))
     for name, addresses in (("lan", LAN_ADDRESSES), ("public", PUBLIC_ADDRESSES)):
