@@ -32,7 +32,7 @@ table inet filter {{
     set banned6 {{ type ipv6_addr; flags timeout; }}
     chain world {{
         meta l4proto {{ tcp, udp }} th dport {SSH_PORT} counter accept
-        limit rate 5/second reject with icmpx type admin-prohibited
+        counter reject with icmpx type admin-prohibited
     }}
     chain input {{
         type filter hook input priority filter; policy drop;
