@@ -1,5 +1,7 @@
 """n1 as a virtual machine with a public interface, the firewalls that it may have, and what outsiders reach there.
 
+The hosts:
+
     stranger, banned (addresses of isp)
        |
       isp --- neighbour      the public segment
