@@ -208,7 +208,9 @@ mod tests {
         let (first, second) = (rich("203.0.113.12"), rich("203.0.113.13"));
         assert_eq!(
             of(&nftables(include_str!("fixtures/firewalld.json"))),
-            format!("firewall-cmd --permanent --zone=work {first} {second} && firewall-cmd --reload")
+            format!(
+                "firewall-cmd --zone=work {first} {second} && firewall-cmd --permanent --zone=work {first} {second}"
+            )
         );
         assert_eq!(
             of(&nftables(include_str!("fixtures/native.json"))),

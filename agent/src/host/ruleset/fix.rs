@@ -177,15 +177,16 @@ impl Blocked<'_> {
         let culprit = self.culprit_chain();
         let explicit = ["_pre", "_deny"].iter().any(|suffix| culprit.ends_with(suffix))
             || (self.base.stage == Stage::Input && culprit.contains("_policy_"));
-        let mut fix = match self.firewalld_zone() {
-            Some(zone) if self.base.stage == Stage::Input && !explicit => Fix {
-                command: format!("firewall-cmd --permanent --zone={zone} {}", self.rich_rule_options()),
-                opening: Some(PortOpening::Firewalld { zone: zone.to_owned() }),
-            },
-            _ => Fix::other(self.firewalld_policy()),
+        let Some(zone) = self.firewalld_zone().filter(|_| self.base.stage == Stage::Input && !explicit) else {
+            // firewalld loads a new policy only at a reload.
+            return Some(Fix::other(format!("{} && firewall-cmd --reload", self.firewalld_policy())));
         };
-        fix.command.push_str(" && firewall-cmd --reload");
-        Some(fix)
+        // A reload would lift the bans that exist only at run time, such as those of fail2ban.
+        let options = format!("--zone={zone} {}", self.rich_rule_options());
+        Some(Fix {
+            command: format!("firewall-cmd {options} && firewall-cmd --permanent {options}"),
+            opening: Some(PortOpening::Firewalld { zone: zone.to_owned() }),
+        })
     }
 
     /// The zone of an incoming packet.

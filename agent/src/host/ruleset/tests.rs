@@ -134,8 +134,9 @@ fn ufw_deny_rule_is_fixed_with_prepend() {
 #[test]
 fn firewalld_is_fixed_in_the_zone_of_the_interface() {
     for firewalld in [nftables(FIREWALLD), iptables(include_str!("fixtures/firewalld.iptables"))] {
-        let expected = "firewall-cmd --permanent --zone=work --add-rich-rule='rule family=ipv4 source \
-                        address=10.0.0.1 port port=8080 protocol=tcp accept' && firewall-cmd --reload";
+        let options = "--zone=work --add-rich-rule='rule family=ipv4 source address=10.0.0.1 port port=8080 \
+                       protocol=tcp accept'";
+        let expected = format!("firewall-cmd {options} && firewall-cmd --permanent {options}");
         assert_eq!(fix(&firewalld, Hook::Input, &web()), expected);
         assert!(!blocks(&firewalld, &incoming("10.0.0.11:22")));
         assert!(!blocks(&firewalld, &Packet { translated: true, ..web() }));
