@@ -34,17 +34,16 @@ impl Audience {
         let link = network.address(own).map(|address| address.net.trunc());
         let mut audience = Self { subnet: link.filter(is_own_network), ..Self::default() };
         for addresses in hosts {
-            let of_family = || addresses.iter().copied().filter(|ip| ip.is_ipv4() == own.is_ipv4());
-            let on_link = of_family().find(|ip| link.is_some_and(|link| link.contains(ip)));
-            let Some(address) = on_link.or_else(|| of_family().next()) else { continue };
-            let route = network.route_to(address.into());
-            let has_own_route = route.is_some_and(|route| route.destination.prefix_len() > 0);
-            if is_public(own) && !is_public(address) && !has_own_route {
-                audience.has_hidden_host = true;
-                continue;
+            for address in source_addresses(addresses, own, link) {
+                let route = network.route_to(address.into());
+                let has_own_route = route.is_some_and(|route| route.destination.prefix_len() > 0);
+                if is_public(own) && !is_public(address) && !has_own_route {
+                    audience.has_hidden_host = true;
+                    continue;
+                }
+                let interface = route.and_then(|route| network.name(route.interface)).map(str::to_owned);
+                audience.hosts.push(Sender { address, interface });
             }
-            let interface = route.and_then(|route| network.name(route.interface)).map(str::to_owned);
-            audience.hosts.push(Sender { address, interface });
         }
         audience
     }
@@ -53,6 +52,21 @@ impl Audience {
     #[must_use]
     pub fn is_empty(&self) -> bool {
         self.hosts.is_empty() && !self.has_hidden_host
+    }
+}
+
+/// Returns those of a host's `addresses` from which it may connect to `own`, which is in the network `link`.
+///
+/// Its kernel chooses among them, and need not choose the primary one.
+fn source_addresses(addresses: &[IpAddr], own: IpAddr, link: Option<IpNet>) -> Vec<IpAddr> {
+    let of_family = || addresses.iter().copied().filter(|ip| ip.is_ipv4() == own.is_ipv4());
+    let on_link: Vec<IpAddr> = of_family().filter(|ip| link.is_some_and(|link| link.contains(ip))).collect();
+    if !on_link.is_empty() {
+        return on_link;
+    }
+    match of_family().next() {
+        Some(primary) if is_public(primary) => of_family().filter(|ip| is_public(*ip)).collect(),
+        primary => Vec::from_iter(primary),
     }
 }
 
@@ -108,5 +122,17 @@ mod tests {
     fn a_private_host_beyond_the_internet_is_not_named() {
         let found = audience("203.0.113.11/24", &[&["192.168.1.5"], &["172.20.0.2"]]);
         assert_eq!((senders(&found), found.has_hidden_host), (ips(&["172.20.0.2"]), true));
+    }
+
+    #[test]
+    fn a_host_may_send_from_any_of_its_addresses_on_the_way() {
+        let sources = |addresses: &[&str]| {
+            let addresses: Vec<IpAddr> = addresses.iter().map(|text| text.parse().unwrap()).collect();
+            let found = source_addresses(&addresses, "203.0.113.11".parse().unwrap(), "203.0.113.0/24".parse().ok());
+            found.iter().map(ToString::to_string).collect::<Vec<_>>()
+        };
+        assert_eq!(sources(&["203.0.113.112", "10.0.0.12", "203.0.113.12"]), ["203.0.113.112", "203.0.113.12"]);
+        assert_eq!(sources(&["198.51.100.2", "10.0.0.12", "192.0.2.2", "fd00::2"]), ["198.51.100.2", "192.0.2.2"]);
+        assert_eq!(sources(&["10.0.1.12", "192.168.122.1"]), ["10.0.1.12"]);
     }
 }
