@@ -99,7 +99,8 @@ impl Probe {
 
     /// Returns whether the packet only matters within the cluster.
     fn is_internal(&self) -> bool {
-        self.is_between_pods || self.is_optional || self.senders.is_some()
+        let stays_on_host = self.hook == Hook::Output && self.packet.destination_is_local;
+        self.is_between_pods || self.is_optional || self.senders.is_some() || stays_on_host
     }
 
     /// Says which traffic is blocked.
@@ -178,6 +179,7 @@ pub fn probes(usage: &Usage, context: &Context, discovered: &PublishedPorts) -> 
                 all.extend(probe.map(|probe| Probe { is_optional, ..probe }));
             }
             all.extend(external("external traffic to an endpoint", Hook::Input, target));
+            all.extend(context.own_endpoint_probe(service, target));
         }
     }
     for (service, sample) in &usage.samples {
@@ -239,6 +241,20 @@ impl Context {
         packet.out_interface.take_if(|name| is_pod && name != pod_network::BRIDGE);
         let probe = Probe::new(Some(service), "this node's outgoing traffic to an endpoint", Hook::Output, packet);
         Probe { is_between_pods: is_pod, is_optional: !is_pod, ..probe }
+    }
+
+    /// Returns the probe for this node's connections to a ClusterIP whose endpoint is on the node itself.
+    ///
+    /// Output chains see the interface that leads to the ClusterIP, so their rule for `lo` does not let these pass.
+    fn own_endpoint_probe(&self, service: &NamespacedName, target: Target) -> Option<Probe> {
+        // IPVS routes the packet again before those chains.
+        if self.is_ipvs {
+            return None;
+        }
+        let everywhere = IpNet::new(target.1.ip(), 0).ok()?.trunc();
+        let uplink = self.network.name(self.network.route_to(everywhere)?.interface)?;
+        let packet = Packet { out_interface: Some(uplink.to_owned()), ..self.packet(target) };
+        Some(Probe::new(Some(service), "this node's outgoing traffic to its own endpoint", Hook::Output, packet))
     }
 
     fn sample_probes(&self, service: &NamespacedName, sample: &Sample) -> Vec<Probe> {

@@ -160,7 +160,10 @@ impl Facts<'_> {
             (Side::From, Stage::Output) | (Side::To, Stage::Prerouting | Stage::Input) => Some(""),
             (Side::From, _) => self.packet.in_interface.as_deref(),
             // Output chains see the interface of the route to the original destination, even after DNAT.
-            (Side::To, Stage::Output) if self.packet.translated => None,
+            // For an endpoint on this host, a caller can only mean that one.
+            (Side::To, Stage::Output) if self.packet.translated => {
+                self.packet.out_interface.as_deref().filter(|_| self.packet.destination_is_local)
+            }
             (Side::To, Stage::Output) if self.packet.destination_is_local && self.packet.out_interface.is_none() => {
                 Some("lo")
             }

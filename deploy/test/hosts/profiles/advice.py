@@ -79,6 +79,17 @@ def private_subnet(case: HostCase) -> None:
     case.expect_working("a node is added", case.to_cluster_ip(add_node(case), case.local))
 
 
+@profile("advice-own-endpoint", "a node's own endpoint under deny outgoing", {"ipvs": "IPVS sends it through lo"})
+def own_endpoint(case: HostCase) -> None:
+    start_backend(case, enable_ufw, LAN)
+    allowed = [case.lan.ip, case.n2.ip, INTERNET]
+    rules = "".join(f"ufw allow out to {ip}; " for addresses in allowed for ip in addresses.values())
+    case.n1.shell(rules + f"ufw allow from {LAN.cidr[4]} to any port {LOCAL_PORT}; ufw default deny outgoing")
+    paths = case.to_cluster_ip(case.n1, case.local)
+    case.expect("the default blocks it", [] if case.failing(paths) else ["the endpoint still answers"])
+    expect_fix_works(case, "outgoing traffic is denied", case.local, paths)
+
+
 @profile("advice-outgoing", "the pod network under ufw's default deny outgoing", NO_NFTABLES)
 def deny_outgoing(case: HostCase) -> None:
     pods = pod_network.start(case, Docker, "--transport=vxlan", firewall=enable_ufw)
