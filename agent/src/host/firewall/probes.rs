@@ -383,6 +383,10 @@ pub fn condition(probes: &[Probe], all: &Ruleset, native: &Ruleset, is_partial: 
     if first.senders.is_some() {
         message += &format!("; {}", describe_sources(&advice.sources));
     }
+    let is_other_fault = |(_, other): &&(&Probe, Advice)| other.blocker.rule != advice.blocker.rule;
+    if let Some((probe, other)) = blocked.iter().find(is_other_fault) {
+        message += &format!("; also, {} blocks {}", other.blocker.rule, probe.describe());
+    }
     if !is_complete {
         message += "; the fix is too long to show whole, so run `fairlead check` again after it";
     }
