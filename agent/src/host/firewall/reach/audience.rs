@@ -17,6 +17,9 @@ const MAX_EXCEPTIONS: usize = 8;
 /// Number of addresses among which a network's sample client is sought.
 const SAMPLE_ATTEMPTS: u128 = 16;
 
+/// The reason for a client that the Service itself does not admit.
+pub(super) const SOURCE_RANGES: &str = "loadBalancerSourceRanges";
+
 /// Who gets in at one frontend.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Verdict {
@@ -99,6 +102,11 @@ impl Clients {
         let has_exceptions = !verdict.exceptions.is_empty() || verdict.has_more_exceptions;
         if verdict.audience == Audience::Nobody && has_exceptions {
             verdict.audience = Audience::Some;
+        }
+        // Source ranges admit somebody, so if nobody gets in, the cause is what stops those clients.
+        if verdict.audience == Audience::Nobody && verdict.reason == SOURCE_RANGES {
+            let mut reasons = clients.iter().map(|(_, client)| Verdict::from(passage(*client)).reason);
+            verdict.reason = reasons.find(|reason| reason != SOURCE_RANGES).unwrap_or(verdict.reason);
         }
         verdict
     }

@@ -168,7 +168,7 @@ impl<'a> Judge<'a> {
         let plan = frontend.plan;
         let is_restricted = frontend.heeds_source_ranges() && !plan.source_ranges.is_empty();
         if is_restricted && !plan.source_ranges.iter().any(|range| range.contains(&client)) {
-            return Passage::Stopped("loadBalancerSourceRanges".to_owned());
+            return Passage::Stopped(super::audience::SOURCE_RANGES.to_owned());
         }
         if plan.is_external() && plan.external_local && plan.local.is_empty() && plan.has_endpoints {
             return Passage::Stopped("externalTrafficPolicy Local while the node has no endpoint".to_owned());

@@ -72,6 +72,13 @@ fn lists_every_address_except_those_of_bridges_and_other_nodes() {
 }
 
 #[test]
+fn source_ranges_are_not_blamed_for_the_clients_that_they_admit() {
+    let restricted = load_balancer(|item| item.load_balancer_source_ranges = vec!["198.51.100.0/24".into()]);
+    let found = at_public_address(&firewall(":FORWARD DROP", ""), restricted, "");
+    assert!(found.audience() == Audience::Nobody && found.reason.contains("FORWARD"), "{found:?}");
+}
+
+#[test]
 fn default_denial_leaves_the_allowed_network() {
     let firewall = firewall(
         ":INPUT DROP\n-A INPUT -s 198.51.100.0/24 -j ACCEPT",
