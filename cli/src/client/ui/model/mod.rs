@@ -13,6 +13,7 @@ pub mod traffic;
 use super::route::Page;
 use crate::client::diagnosis::check::resolution::Expected;
 use crate::client::diagnosis::check::{Section, cluster};
+use crate::client::diagnosis::exposure::Exposure;
 use crate::client::diagnosis::findings::Finding;
 use crate::client::diagnosis::paths::PathTests;
 use crate::client::revisions::Revision;
@@ -74,6 +75,8 @@ pub struct Details {
     pub server_checks: Option<ServerChecks>,
     /// The recent revisions of the Service of each open page, newest first, or the error from fetching them.
     pub histories: BTreeMap<Page, Result<Vec<Revision>, String>>,
+    /// Who gets in from outside at the Service of each open page.
+    pub exposures: BTreeMap<Page, Exposure>,
     /// How the nodes resolve the name of the Service of each open page.
     pub resolutions: BTreeMap<Page, Resolution>,
 }

@@ -97,6 +97,8 @@ impl Model {
             }
             // These are about the last minute, so they do not change the Service's present health.
             findings.extend(check_clients(&facts));
+            let exposure = self.details.exposures.get(&Page::service(namespace, name)).zip(facts.service.as_ref());
+            findings.extend(exposure.into_iter().flat_map(|(exposure, service)| exposure.explain(service)));
             // No test connection shows this, because they pass every policy.
             if facts.clients.as_deref().is_some_and(|report| check_lockout(&total(report)).is_some()) {
                 health = health.min(Health::Degraded);

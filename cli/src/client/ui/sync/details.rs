@@ -1,10 +1,11 @@
 //! Runs the queries that only open pages need: ejections, test connections, drift, the checks of each server,
-//! history and DNS.
+//! history, exposure and DNS.
 //!
 //! A query that fails leaves no result, so that the page does not show an old one.
 
 use super::Link;
 use crate::client::diagnosis::check::{cluster, cluster_facts, node_facts};
+use crate::client::diagnosis::exposure::{self, is_exposed};
 use crate::client::diagnosis::findings::Finding;
 use crate::client::diagnosis::why::check_name_resolution;
 use crate::client::revisions::{describe_revisions, split_baseline};
@@ -13,7 +14,7 @@ use crate::client::ui::model::{Details, Inspection, Model, Resolution, ServerChe
 use crate::client::ui::route::Page;
 use crate::client::ui::shared::now_ms;
 use fairlead_proto::model::Key;
-use fairlead_proto::v1::{DataplaneRequest, Kind, NodeDataplane, ResolveQuery, RevisionsRequest};
+use fairlead_proto::v1::{DataplaneRequest, ExposureQuery, Kind, NodeDataplane, ResolveQuery, RevisionsRequest};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -45,6 +46,7 @@ impl Link<'_> {
         let checks =
             self.poll(shows_checks, member_states, Self::check_servers, |details| details.server_checks = None);
         let lookups = self.poll_services(lookup_input, Self::resolve_name, MIN_LOOKUP_INTERVAL);
+        let exposures = self.poll_services(lookup_input, Self::judge_exposure, MIN_LOOKUP_INTERVAL);
         let samples = self.poll(any_page, sample_input, Self::test_sample, |details| details.sample = None);
         let tests = self.poll_services(test_input, Self::test_service, MIN_LOOKUP_INTERVAL);
         tokio::select! {
@@ -52,6 +54,7 @@ impl Link<'_> {
             never = tests, if has_cluster_role => never,
             never = self.poll_services(history_input, Self::fetch_history, Duration::ZERO) => never,
             never = lookups, if has_cluster_role => never,
+            never = exposures, if has_cluster_role => never,
             never = ejections, if has_cluster_role => never,
             never = inspections, if has_cluster_role => never,
             never = checks, if has_cluster_role => never,
@@ -100,6 +103,7 @@ impl Link<'_> {
             last_runs.retain(|page, _| pages.contains(page));
             self.shared.model().details.histories.retain(|page, _| pages.contains(page));
             self.shared.model().details.resolutions.retain(|page, _| pages.contains(page));
+            self.shared.model().details.exposures.retain(|page, _| pages.contains(page));
             self.shared.model().details.service_tests.retain(|page, _| pages.contains(page));
             for page in &pages {
                 let Page::Service(namespace, name) = page else { continue };
@@ -183,6 +187,18 @@ impl Link<'_> {
             describe_revisions(baseline, revisions).into_iter().rev().collect()
         });
         self.shared.update(|model| drop(model.details.histories.insert(Page::service(namespace, name), history)));
+    }
+
+    async fn judge_exposure(&self, namespace: &str, name: &str) {
+        let page = Page::service(namespace, name);
+        let facts = self.shared.model().service_facts(namespace, name);
+        let Some(facts) = facts.filter(|facts| facts.service.as_ref().is_some_and(is_exposed)) else {
+            self.shared.model().details.exposures.remove(&page);
+            return;
+        };
+        let request = exposure::request(ExposureQuery { services: vec![facts.path()], ..ExposureQuery::default() });
+        let judged = node_facts::judge_exposure(&self.server, request, &facts.nodes).await;
+        self.shared.update(|model| drop(model.details.exposures.insert(page, judged)));
     }
 
     async fn resolve_name(&self, namespace: &str, name: &str) {
