@@ -9,7 +9,7 @@ use crate::client::diagnosis::check::{
     render_sections, service_facts, tolerate_service_faults, topic,
 };
 use crate::client::diagnosis::findings::{Finding, Level, TextOrJson};
-use crate::client::diagnosis::{app_label, exposure, policy, workloads};
+use crate::client::diagnosis::{app_label, policy, workloads};
 use crate::client::failure::Failure;
 use crate::client::installation::preflight::{self, Preview};
 use crate::client::local::{self, LocalNode};
@@ -19,7 +19,7 @@ use crate::options::service_cidr::{configured_service_cidr, service_cidr};
 use clap::builder::FalseyValueParser;
 use clap::{Args, ValueEnum};
 use fairlead_proto::model::workload::internal::is_failure;
-use fairlead_proto::v1::{NodeProgress, Service, StatusResponse};
+use fairlead_proto::v1::{Service, StatusResponse};
 use fairlead_server::machine::ranges::Cidrs;
 use fairlead_server::machine::version::POLICY_VERSION;
 use serde_json::{Value, json};
@@ -95,15 +95,6 @@ async fn check_policies(servers: &ServerPool) -> Option<Section> {
         }
     };
     (!findings.is_empty()).then(|| Section::new("network policies", findings))
-}
-
-/// Looks for Services with private addresses that are open on public ones.
-async fn check_exposure(servers: &ServerPool, services: &[Service], nodes: &[NodeProgress]) -> Option<Section> {
-    let private: Vec<&Service> = services.iter().filter(|it| exposure::has_only_private_addresses(it)).collect();
-    let request = exposure::request(exposure::private_services_query(&private)?);
-    // A node that is not live has a finding of its own.
-    let judged = node_facts::judge_exposure(servers, request, nodes.iter().filter(|node| node.live)).await;
-    Some(judged.check_private_services(&private))
 }
 
 /// Returns the sections on workloads and on endpoints. A Service whose copies have failed is only in the first.
@@ -218,7 +209,7 @@ async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Valu
         node_facts::inspect(&servers, true),
         node_facts::test_paths(&servers, None),
         backends,
-        check_exposure(&servers, services, &initial_nodes)
+        node_facts::check_exposure(&servers, services, &initial_nodes)
     );
     let ((dataplanes, expected), status) = (inspection?, servers.status().await?);
     sections.extend(check_backends(&servers, services, &backends).await);

@@ -2,15 +2,17 @@
 //! whether their test connections pass.
 
 use crate::client::connect::ServerPool;
+use crate::client::diagnosis::check::Section;
 use crate::client::diagnosis::check::resolution::Expected;
-use crate::client::diagnosis::exposure::Exposure;
+use crate::client::diagnosis::exposure::{self, Exposure};
 use crate::client::diagnosis::paths::{self, PathTests};
 use crate::client::diagnosis::why::nodes::outage;
 use crate::client::failure::Failure;
 use fairlead_proto::model::annotations::DRAIN;
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key};
 use fairlead_proto::v1::{
-    DataplaneRequest, GetRequest, Kind, ListRequest, NodeDataplane, NodeProgress, Object, OutsideDnsQuery, ResolveQuery,
+    DataplaneRequest, GetRequest, Kind, ListRequest, NodeDataplane, NodeProgress, Object, OutsideDnsQuery,
+    ResolveQuery, Service,
 };
 use fairlead_server::machine::derive::AGENT_NOT_RESPONDING;
 use std::net::IpAddr;
@@ -57,6 +59,15 @@ pub async fn judge_exposure<'a>(
 ) -> Exposure {
     let response = servers.dataplane(request).await;
     Exposure::new(response.map(|response| response.nodes).map_err(|failure| failure.text_without_prefix()), nodes)
+}
+
+/// Looks for Services with private addresses that are open on public ones.
+pub async fn check_exposure(servers: &ServerPool, services: &[Service], nodes: &[NodeProgress]) -> Option<Section> {
+    let private: Vec<&Service> = services.iter().filter(|it| exposure::has_only_private_addresses(it)).collect();
+    let request = exposure::request(exposure::private_services_query(&private)?);
+    // A node that is not live has a finding of its own.
+    let judged = judge_exposure(servers, request, nodes.iter().filter(|node| node.live)).await;
+    Some(judged.check_private_services(&private))
 }
 
 /// Chooses the Service whose name the nodes resolve: `kubernetes`, or else the first one with a ClusterIP.

@@ -205,7 +205,8 @@ impl Model {
         Some(self.details.sample.as_ref()?.evaluate_cluster(&services, &self.status.as_ref()?.nodes))
     }
 
-    fn services(&self) -> impl Iterator<Item = &Service> {
+    /// Returns the Services of all namespaces.
+    pub fn services(&self) -> impl Iterator<Item = &Service> {
         self.objects.namespaces.values().flat_map(|contents| contents.services.values()).map(|entry| &entry.service)
     }
 

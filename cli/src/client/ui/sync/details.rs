@@ -14,7 +14,9 @@ use crate::client::ui::model::{Details, Inspection, Model, Resolution, ServerChe
 use crate::client::ui::route::Page;
 use crate::client::ui::shared::now_ms;
 use fairlead_proto::model::Key;
-use fairlead_proto::v1::{DataplaneRequest, ExposureQuery, Kind, NodeDataplane, ResolveQuery, RevisionsRequest};
+use fairlead_proto::v1::{
+    DataplaneRequest, ExposureQuery, Kind, NodeDataplane, ResolveQuery, RevisionsRequest, Service,
+};
 use std::collections::BTreeMap;
 use std::convert::Infallible;
 use std::sync::Arc;
@@ -170,9 +172,16 @@ impl Link<'_> {
 
     async fn check_servers(&self) -> Duration {
         let (time, status) = (now_ms(), self.shared.model().status.clone().unwrap_or_default());
-        let checks = cluster_facts::collect(self.global, &self.server, status).await.ok().map(|facts| ServerChecks {
+        let private: Vec<Service> =
+            self.shared.model().services().filter(|it| exposure::has_only_private_addresses(it)).cloned().collect();
+        let nodes = status.nodes.clone();
+        let (facts, exposure) = tokio::join!(
+            cluster_facts::collect(self.global, &self.server, status),
+            node_facts::check_exposure(&self.server, &private, &nodes)
+        );
+        let checks = facts.ok().map(|facts| ServerChecks {
             time,
-            sections: cluster::evaluate_queries(&facts),
+            sections: cluster::evaluate_queries(&facts).into_iter().chain(exposure).collect(),
             warnings: facts.warnings,
         });
         self.shared.update(|model| model.details.server_checks = checks);
