@@ -83,7 +83,7 @@ impl OtherHosts {
     fn read(network: &Network, plan: Option<&Plan>) -> Self {
         let saved = Installed::read().ok().and_then(|installed| read_state(&installed.agent.data_dir()).ok());
         let SavedState { cluster, view } = saved.unwrap_or_default();
-        // The plan may name a server that has left since, and whose address now is somebody else's.
+        // The plan may name a server that has left since, and whose address another machine now has.
         let planned = plan.filter(|_| cluster.servers.is_empty()).map(|plan| &plan.other_servers);
         let resolve = |server: &String| Some(server.to_socket_addrs().ok()?.map(|address| address.ip()).collect());
         let servers = planned.unwrap_or(&cluster.servers).iter().filter_map(resolve);
@@ -192,7 +192,7 @@ impl Firewall {
             }
             let is_named = |ip: &IpAddr| named.iter().any(|source| source.contains(ip));
             let mut others = hosts.with_roles(port.roles);
-            // Whoever names hosts has chosen not to admit the whole subnet, unless --open-firewall is there too.
+            // With --admit alone, only the named hosts are admitted, and not the whole subnet.
             let names_hosts = !args.admit.is_empty() && !args.open_firewall;
             others.retain(|addresses| !addresses.iter().any(is_named));
             if others.is_empty() && names_hosts {

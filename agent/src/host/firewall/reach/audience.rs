@@ -103,7 +103,7 @@ impl Clients {
         if verdict.audience == Audience::Nobody && has_exceptions {
             verdict.audience = Audience::Some;
         }
-        // Source ranges admit somebody, so if nobody gets in, the cause is what stops those clients.
+        // If no client gets in, the cause is what stops those within the source ranges.
         if verdict.audience == Audience::Nobody && verdict.reason == SOURCE_RANGES {
             let mut reasons = clients.iter().map(|(_, client)| Verdict::from(passage(*client)).reason);
             verdict.reason = reasons.find(|reason| reason != SOURCE_RANGES).unwrap_or(verdict.reason);
