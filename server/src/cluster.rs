@@ -316,6 +316,7 @@ pub fn own_status(consensus: &Consensus, nodes: &Nodes) -> MemberStatus {
         metrics_address: nodes.addresses.metrics.clone(),
         dns_address: nodes.addresses.dns.clone(),
         backups: Some(nodes.backups.borrow().clone()),
+        notifier: consensus.notifier().get(),
         clock_ms: now_ms(),
         round_trip_us: micros(consensus.round_trip()),
         fsync_us: micros(consensus.disk_latency()),

@@ -142,6 +142,9 @@ impl cluster_server::Cluster for ClusterService {
             ..MemberStatus::default()
         }));
         members.sort_by(|left, right| left.name.cmp(&right.name));
+        for notifier in members.iter_mut().filter_map(|member| member.notifier.as_mut()) {
+            notifier.shared_state.clear();
+        }
         let mut progress = self.nodes.overview().await;
         for node in &mut progress.nodes {
             node.host_conditions = super::pod_network_faults::conditions_of(&snapshot.state, &node.name);

@@ -52,6 +52,7 @@ pub use timing::{Timing, TimingError};
 
 use crate::machine::Snapshot;
 use crate::runtime::blocking;
+use crate::runtime::notifier_slot::NotifierSlot;
 use crate::runtime::trace_contexts::TraceContexts;
 use crate::storage::disk::{ABANDON_AFTER, Disk};
 use crate::storage::log_size::LogSize;
@@ -125,6 +126,7 @@ struct Inner {
     membership_lock: tokio::sync::Mutex<()>,
     /// Trace contexts of recently applied changes.
     trace_contexts: Arc<TraceContexts>,
+    notifier: NotifierSlot,
     storage_open: OpenTracker,
     apply_progress: Mutex<ApplyProgress>,
     #[cfg(test)]
@@ -222,6 +224,11 @@ impl Consensus {
     #[must_use]
     pub fn trace_contexts(&self) -> &TraceContexts {
         &self.inner.trace_contexts
+    }
+
+    /// Returns the place of the notifier's status, which is part of this member's status.
+    pub(crate) fn notifier(&self) -> &NotifierSlot {
+        &self.inner.notifier
     }
 
     /// Returns whether this member believes that it is the leader. It does not while its disk is stalled.

@@ -318,6 +318,7 @@ impl Consensus {
             is_cut_off: AtomicBool::new(false),
             membership_lock: tokio::sync::Mutex::new(()),
             trace_contexts,
+            notifier: crate::runtime::notifier_slot::NotifierSlot::default(),
             storage_open,
             apply_progress: std::sync::Mutex::default(),
             #[cfg(test)]

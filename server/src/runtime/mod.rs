@@ -6,6 +6,7 @@ pub(crate) mod blocking;
 pub(crate) mod detached;
 pub(crate) mod latency;
 pub mod metrics;
+pub(crate) mod notifier_slot;
 pub(crate) mod open_files;
 pub(crate) mod poll_on_wake;
 pub(crate) mod starvation;
