@@ -112,6 +112,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "fairlead/v1/restarts.proto",
         "fairlead/v1/cluster.proto",
         "fairlead/v1/access.proto",
+        "fairlead/v1/users.proto",
         "fairlead/v1/members.proto",
         "fairlead/v1/hosts.proto",
         "fairlead/v1/network.proto",

@@ -593,6 +593,8 @@ const ALLOWED_CALLERS: &[(&str, &str)] = &[
     ("Access/RetireAuthority", "a"),
     ("Revocations/RevokeCertificates", "a"),
     ("Revocations/ListRevocations", "a"),
+    ("Users/ListUsers", "a"),
+    ("Users/DeleteUser", "a"),
     ("Objects/Create", "deqa"),
     ("Objects/Apply", "deqa"),
     ("Objects/Update", "deqa"),

@@ -1,9 +1,9 @@
-//! Access control records: CAs, join tokens, user bearer tokens, role bindings and certificate revocations.
+//! Access control records: CAs, join tokens, users' bearer tokens and certificates, role bindings and revocations.
 //!
 //! These records are not objects. They cannot be listed or watched through the object API, and changing them takes no
 //! revision.
 
-use fairlead_proto::internal::v1::{AccessRecord, PutAccess, access_record};
+use fairlead_proto::internal::v1::{AccessRecord, PutAccess, UserCertificate, access_record};
 
 #[cfg(not(without_compat))]
 #[doc(hidden)]
@@ -19,6 +19,8 @@ pub const USER_TOKEN_PREFIX: &str = "usertoken/";
 pub const BINDING_PREFIX: &str = "binding/";
 /// Key prefix of certificate revocations.
 pub const REVOCATION_PREFIX: &str = "revocation/";
+/// Key prefix of the records of users' certificates.
+pub(crate) const USER_CERTIFICATE_PREFIX: &str = "usercertificate/";
 /// The key of the pod network's settings.
 pub(crate) const POD_NETWORK_KEY: &str = "podnetwork/settings";
 /// The key prefix of the nodes' ranges in the pod network.
@@ -34,6 +36,7 @@ pub fn access_key(record: &AccessRecord) -> Option<String> {
         access_record::Kind::Token(token) => token_key(&token.id),
         access_record::Kind::Binding(binding) => format!("{BINDING_PREFIX}{}/{}", binding.subject, binding.namespace),
         access_record::Kind::UserToken(token) => user_token_key(&token.id),
+        access_record::Kind::UserCertificate(certificate) => user_certificate_key(certificate),
         access_record::Kind::Revocation(revocation) => revocation_key(&revocation.subject),
         access_record::Kind::PodNetwork(_) => POD_NETWORK_KEY.to_owned(),
         access_record::Kind::PodRanges(ranges) => format!("{POD_RANGES_PREFIX}{}", ranges.node),
@@ -62,6 +65,17 @@ pub fn user_token_key(id: &str) -> String {
 #[must_use]
 pub fn is_user_token(put: &PutAccess) -> bool {
     matches!(put.record, Some(AccessRecord { kind: Some(access_record::Kind::UserToken(_)) }))
+}
+
+/// Returns the key that a user's certificates with the same CA and groups share.
+pub(crate) fn user_certificate_key(certificate: &UserCertificate) -> String {
+    let UserCertificate { user, ca_generation, groups, .. } = certificate;
+    format!("{USER_CERTIFICATE_PREFIX}{user}/{ca_generation}/{}", groups.join(","))
+}
+
+/// Returns true if the command records a user's certificate.
+pub(crate) fn is_user_certificate(put: &PutAccess) -> bool {
+    matches!(put.record, Some(AccessRecord { kind: Some(access_record::Kind::UserCertificate(_)) }))
 }
 
 /// Returns the key of a join token.

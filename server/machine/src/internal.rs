@@ -5,6 +5,11 @@ use crate::derive::selects;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Kind, Pod};
 
+pub use crate::users::{is_news, user_certificates};
+
+/// The machine version from which users' certificates are recorded, and a user can be deleted.
+pub const USERS_VERSION: u32 = crate::version::USERS_VERSION;
+
 /// Returns the Services that select `pod`.
 #[must_use]
 pub fn services_of(state: &State, pod: &Pod) -> Vec<Key> {

@@ -82,6 +82,9 @@ const INACTIVE_WORKLOADS_VERSION: u32 = 22;
 /// The machine version from which host reports say whether a node stamps the UDP flows that are older than their policy.
 const OLDER_FLOWS_VERSION: u32 = 22;
 
+/// The machine version from which users' certificates are recorded, and a user can be deleted.
+pub(crate) const USERS_VERSION: u32 = 22;
+
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
 /// [`MACHINE_VERSION`] and adding a case to `version_of_fields`. An annotation has its version in the table of annotations.
 #[must_use]
@@ -104,6 +107,8 @@ fn version_of_fields(command: &command::Kind) -> u32 {
             INACTIVE_WORKLOADS_VERSION
         }
         command::Kind::ReportHost(host) if host.report.as_ref().is_some_and(stamps_older_flows) => OLDER_FLOWS_VERSION,
+        command::Kind::DeleteUser(_) => USERS_VERSION,
+        command::Kind::PutAccess(put) if access::is_user_certificate(put) => USERS_VERSION,
         command if uses_fallbacks(command) => FALLBACKS_VERSION,
         command::Kind::ReportHost(host) if host.report.as_ref().is_some_and(has_stamp_fields) => FALLBACKS_VERSION,
         command::Kind::Put(put) if put.object.as_deref().is_some_and(uses_priorities) => PRIORITIES_VERSION,

@@ -189,7 +189,11 @@ impl AccessService {
         }
     }
 
-    async fn issue_user_certificate(&self, request: &IssueUserRequest) -> Result<IssueUserResponse, Status> {
+    async fn issue_user_certificate(
+        &self,
+        identity: &Identity,
+        request: &IssueUserRequest,
+    ) -> Result<IssueUserResponse, Status> {
         self.require_tls()?;
         if let Some(message) = user_error(&request.name, &request.groups) {
             return Err(status::bad_request(message));
@@ -202,6 +206,7 @@ impl AccessService {
         let authorities = Self::require_cas(&state, Purpose::Client)?;
         let subject = Subject::User(request.name.clone(), request.groups.clone());
         let certificate = sign(&state, &authorities, &subject, &request.certificate_request, lifetime)?;
+        self.record_certificate(&state, &certificate, identity).await?;
         Ok(IssueUserResponse { certificate, ca: authority::bundle(&authorities) })
     }
 }
@@ -253,7 +258,7 @@ impl access_server::Access for AccessService {
 
     async fn issue_user(&self, request: Request<IssueUserRequest>) -> Result<Response<IssueUserResponse>, Status> {
         let identity = caller(&request);
-        let result = self.issue_user_certificate(request.get_ref()).await;
+        let result = self.issue_user_certificate(&identity, request.get_ref()).await;
         let IssueUserRequest { name, groups, .. } = request.get_ref();
         let groups: Vec<&str> = groups.iter().take(MAX_GROUPS).map(|group| truncate_for_log(group)).collect();
         let target = format!("user {:?} groups {groups:?}", truncate_for_log(name));

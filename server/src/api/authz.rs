@@ -133,6 +133,8 @@ pub const RPCS: &[(&str, AccessClass)] = &[
     ("fairlead.v1.Access/RetireAuthority", AccessClass::Everywhere(Verb::Admin)),
     ("fairlead.v1.Revocations/RevokeCertificates", AccessClass::Everywhere(Verb::Admin)),
     ("fairlead.v1.Revocations/ListRevocations", AccessClass::Everywhere(Verb::Admin)),
+    ("fairlead.v1.Users/ListUsers", AccessClass::Everywhere(Verb::Admin)),
+    ("fairlead.v1.Users/DeleteUser", AccessClass::Everywhere(Verb::Admin)),
     ("fairlead.v1.Objects/Create", AccessClass::ByNamespace),
     ("fairlead.v1.Objects/Apply", AccessClass::ByNamespace),
     ("fairlead.v1.Objects/Update", AccessClass::ByNamespace),

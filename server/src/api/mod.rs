@@ -37,6 +37,7 @@ pub mod status;
 mod succession;
 mod traffic;
 mod user_tokens;
+mod users;
 pub mod watch;
 mod workload_states;
 pub mod workloads;

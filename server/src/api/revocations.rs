@@ -21,7 +21,7 @@ use tonic::{Request, Response, Status};
 
 /// Number of hex digits in a revocation ID.
 const ID_DIGITS: usize = 16;
-/// How long a revocation waits for the leader to raise the machine version, as it does in a new or upgraded cluster.
+/// How long a request waits for the leader to raise the machine version, as it does in a new or upgraded cluster.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(3);
 
 impl AccessService {
@@ -43,36 +43,40 @@ impl AccessService {
                  command with `--config NAME.yaml`"
             )));
         }
-        let state = self.read_state_with_revocations().await?;
-        let revocation = Revocation {
-            subject: subject.to_owned(),
-            // Not derived from the key: a repeated ID would make revoked certificates valid again.
-            id: random_hex(ID_DIGITS),
-            made_at_ms: now_ms(),
-            made_by: identity.to_string(),
-            ..Revocation::default()
-        };
+        let state = self.read_state_at_version(OPERATIONS_VERSION, "revoking certificates").await?;
+        let revocation = new_revocation(subject, identity);
         let record = Some(AccessRecord { kind: Some(access_record::Kind::Revocation(revocation)) });
         self.propose(key, command::Kind::PutAccess(PutAccess { record, create: false })).await?;
         self.require_tls()?.load_revocations(&self.consensus);
         Ok(RevokeCertificatesResponse { warnings: warnings(&state, subject, now_ms()) })
     }
 
-    /// Returns the state, or an error if a member could not decode a revocation.
-    async fn read_state_with_revocations(&self) -> Result<State, Status> {
+    /// Returns the state, or an error that names `action` if a member does not support machine `version`.
+    pub(super) async fn read_state_at_version(&self, version: u32, action: &str) -> Result<State, Status> {
         let mut snapshots = self.consensus.subscribe();
-        let raised =
-            async { snapshots.wait_for(|next| next.state.machine_version() >= OPERATIONS_VERSION).await.is_ok() };
+        let raised = async { snapshots.wait_for(|next| next.state.machine_version() >= version).await.is_ok() };
         let _ = tokio::time::timeout(VERSION_TIMEOUT, raised).await;
         let state = self.read_state().await?;
-        if state.machine_version() < OPERATIONS_VERSION {
+        if state.machine_version() < version {
             return Err(Status::failed_precondition(format!(
-                "revoking certificates requires machine version {OPERATIONS_VERSION}, but the cluster is at version {}; \
+                "{action} requires machine version {version}, but the cluster is at version {}; \
                  upgrade fairlead on every member, and the version is raised automatically",
                 state.machine_version()
             )));
         }
         Ok(state)
+    }
+}
+
+/// Returns a revocation of every certificate that `subject` has now.
+pub(super) fn new_revocation(subject: &str, caller: &Identity) -> Revocation {
+    Revocation {
+        subject: subject.to_owned(),
+        // Not derived from the idempotency key: a repeated ID would make revoked certificates valid again.
+        id: random_hex(ID_DIGITS),
+        made_at_ms: now_ms(),
+        made_by: caller.to_string(),
+        ..Revocation::default()
     }
 }
 

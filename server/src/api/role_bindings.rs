@@ -72,19 +72,24 @@ impl AccessService {
 /// Returns the bindings that apply to `namespace`, or all if it is empty.
 pub(super) fn list(state: &State, identity: &Identity, namespace: &str) -> Result<ListBindingsResponse, Status> {
     authz::authorize(state, identity, Verb::Read, namespace)?;
+    let applies = |binding: &RoleBinding| namespace.is_empty() || [namespace, ""].contains(&binding.namespace.as_str());
+    Ok(ListBindingsResponse { bindings: all(state).filter(applies).collect() })
+}
+
+/// Returns the built-in binding and the stored ones.
+pub(super) fn all(state: &State) -> impl Iterator<Item = RoleBinding> + '_ {
     let stored = state.access(BINDING_PREFIX).filter_map(|(_, record)| match &record.kind {
         Some(access_record::Kind::Binding(binding)) => Some(binding),
         _ => None,
     });
     let built_in =
         RoleBinding { subject: format!("group:{ADMINS_GROUP}"), role: "admin".into(), ..RoleBinding::default() };
-    let applies = |binding: &&Binding| [namespace, ""].contains(&binding.namespace.as_str());
-    let bindings = stored.filter(|binding| namespace.is_empty() || applies(binding)).map(|binding| RoleBinding {
+    let bindings = stored.map(|binding| RoleBinding {
         subject: binding.subject.clone(),
         role: binding.role.clone(),
         namespace: binding.namespace.clone(),
     });
-    Ok(ListBindingsResponse { bindings: std::iter::once(built_in).chain(bindings).collect() })
+    std::iter::once(built_in).chain(bindings)
 }
 
 /// Checks that `identity` may change the role bindings of `namespace`. A retry is allowed if the change is made, because

@@ -18,6 +18,8 @@ pub const NODES_GROUP: &str = "system:nodes";
 pub const MEMBERS_GROUP: &str = "system:members";
 /// The built-in group whose users have full access.
 pub const ADMINS_GROUP: &str = "fairlead:admins";
+/// The user of every server's `admin.yaml`.
+pub(crate) const ADMIN_USER: &str = "admin";
 /// Prefixes that user-chosen user and group names must not have.
 pub const RESERVED_PREFIXES: [&str; 2] = ["system:", "fairlead:"];
 

@@ -10,6 +10,7 @@ pub mod files;
 pub mod identity;
 pub mod repair;
 pub mod revocation;
+pub(crate) mod sightings;
 
 pub use authority::{Purpose, Subject};
 pub use identity::Identity;

@@ -10,6 +10,7 @@
 use crate::machine::State;
 use crate::machine::access::{REVOCATION_PREFIX, revocation_key};
 use crate::pki::Identity;
+use crate::pki::sightings::{Sighting, Sightings};
 use fairlead_proto::internal::v1::{AccessRecord, Revocation, access_record};
 use fairlead_proto::lock::MutexExt as _;
 use futures::task::AtomicWaker;
@@ -58,6 +59,11 @@ pub fn is_revoked(state: &State, certificate: &CertificateDer<'_>) -> bool {
     required_id(state, &holder.subject).is_some_and(|required| !accepts(required, &holder.id))
 }
 
+/// Returns what `certificate` says, if it is a user's.
+pub(crate) fn sighting_of(certificate: &CertificateDer<'_>) -> Option<Sighting> {
+    Holder::of(certificate).to_sighting()
+}
+
 fn as_revocation(record: &AccessRecord) -> Option<&Revocation> {
     match &record.kind {
         Some(access_record::Kind::Revocation(revocation)) => Some(revocation),
@@ -69,6 +75,7 @@ fn as_revocation(record: &AccessRecord) -> Option<&Revocation> {
 #[derive(Debug)]
 struct Holder {
     subject: String,
+    groups: Vec<String>,
     /// Empty if the certificate was issued before any revocation.
     id: String,
     issuer: String,
@@ -83,12 +90,25 @@ impl Holder {
             let unit = parsed.subject().iter_organizational_unit().next()?.as_str().ok()?;
             unit.strip_prefix(ID_PREFIX).map(str::to_owned)
         });
+        let identity = Identity::from_certificate(certificate);
         Self {
-            subject: Identity::from_certificate(certificate).to_string(),
+            subject: identity.to_string(),
+            groups: identity.groups().to_vec(),
             id: id.unwrap_or_default(),
             issuer: parsed.as_ref().map(|parsed| parsed.issuer().to_string()).unwrap_or_default(),
             not_after: parsed.map_or(0, |parsed| parsed.validity().not_after.timestamp()),
         }
+    }
+
+    /// Returns `None` unless the holder is a user.
+    fn to_sighting(&self) -> Option<Sighting> {
+        Some(Sighting {
+            user: self.subject.strip_prefix("user:")?.to_owned(),
+            groups: self.groups.clone(),
+            issuer: self.issuer.clone(),
+            expires_at_ms: u64::try_from(self.not_after).ok()?.saturating_mul(1_000),
+            revocation_id: self.id.clone(),
+        })
     }
 
     fn is_revoked(&self, ids: &BTreeMap<String, String>) -> bool {
@@ -109,6 +129,7 @@ struct Shared {
     next_key: u64,
     /// When each CA was last trusted, by subject. A certificate of an unknown CA is of a newer one, which is cross-signed.
     trusted_at: BTreeMap<String, i64>,
+    sightings: Arc<Sightings>,
 }
 
 #[derive(Debug, Default)]
@@ -161,10 +182,18 @@ impl RevocationList {
         let mut shared = self.0.locked();
         // The certificate may have been revoked since the handshake verified it.
         flag.is_revoked.store(holder.is_revoked(&shared.ids), Ordering::Release);
+        if let Some(sighting) = holder.to_sighting() {
+            shared.sightings.add(sighting);
+        }
         let key = shared.next_key;
         shared.next_key += 1;
         shared.connections.insert(key, (holder, flag.clone()));
         TrackedCertificate { list: self.clone(), key, flag }
+    }
+
+    /// Returns the users' certificates with which connections were opened.
+    pub(crate) fn sightings(&self) -> Arc<Sightings> {
+        self.0.locked().sightings.clone()
     }
 
     /// Returns a verifier that accepts what `inner` accepts, except for revoked certificates.

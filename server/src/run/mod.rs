@@ -58,11 +58,11 @@ use fairlead_proto::v1::{
     hosts_server::HostsServer, maintenance_server::MaintenanceServer, members_server::MembersServer,
     network_server::NetworkServer, objects_server::ObjectsServer, policies_server::PoliciesServer,
     restarts_server::RestartsServer, revocations_server::RevocationsServer, traffic_server::TrafficServer,
-    workload_states_server::WorkloadStatesServer, workloads_server::WorkloadsServer,
+    users_server::UsersServer, workload_states_server::WorkloadStatesServer, workloads_server::WorkloadsServer,
 };
 use fairlead_server_dns as dns;
 use futures::future::BoxFuture;
-use startup::{Listeners, OptionalSocket, TlsContext, consensus_config, load_or_join};
+use startup::{Listeners, OptionalSocket, TlsContext, audit_log_path, consensus_config, load_or_join};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{Semaphore, oneshot, watch};
@@ -158,6 +158,10 @@ async fn serve(
     let metrics = tls_context.serve_http(listeners.metrics, Port::Metrics, metrics, Limits::METRICS, serving.clone());
     tasks.spawn("metrics", metrics);
     if let Some(certificates) = &tls_context.certificates {
+        let (sightings, audit_log) = (certificates.revocations().sightings(), audit_log_path(&config));
+        let user_records =
+            crate::maintenance::user_records::run(consensus.clone(), sightings, audit_log, serving.clone());
+        tasks.spawn_infallible("user records", user_records);
         tasks.spawn_infallible("certificates", certificates.clone().run(consensus.clone(), proposer, serving.clone()));
     }
     tracing::info!(name = config.name, grpc = %config.listen_grpc, peer = %config.listen_peer, "server is up");
@@ -400,6 +404,7 @@ async fn grpc_routes(
         .add_service(restarts)
         .add_service(BootstrapServer::new(access.clone()).max_decoding_message_size(MAX_ADMIN_REQUEST))
         .add_service(RevocationsServer::new(access.clone()).max_decoding_message_size(MAX_ADMIN_REQUEST))
+        .add_service(UsersServer::new(access.clone()).max_decoding_message_size(MAX_ADMIN_REQUEST))
         .add_service(NetworkServer::new(access.clone()).max_decoding_message_size(MAX_ADMIN_REQUEST))
         .add_service(AccessServer::new(access).max_decoding_message_size(MAX_ADMIN_REQUEST))
         .add_service(MaintenanceServer::new(maintenance).max_decoding_message_size(MAX_ADMIN_REQUEST))

@@ -62,8 +62,7 @@ impl TlsContext {
         let certificates = Arc::new(certificates);
         consensus.security = certificates.security(Purpose::Peer);
         consensus.transport = certificates.peers.clone();
-        let log = tls.audit_log.clone().unwrap_or_else(|| config.data_dir.join("audit.log"));
-        let audit = Audit::open(&log).map_err(ServerError::Audit)?;
+        let audit = Audit::open(&audit_log_path(config)).map_err(ServerError::Audit)?;
         Ok(Self { certificates: Some(certificates), audit: Some(Arc::new(audit)) })
     }
 
@@ -88,6 +87,11 @@ impl TlsContext {
             crate::http::run_server(listener, router, limits, cancel).await
         }
     }
+}
+
+pub(super) fn audit_log_path(config: &Config) -> std::path::PathBuf {
+    let configured = config.tls.as_ref().and_then(|tls| tls.audit_log.clone());
+    configured.unwrap_or_else(|| config.data_dir.join("audit.log"))
 }
 
 /// Returns the stored record of an earlier join, or joins the cluster now, retrying until the server responds.

@@ -25,6 +25,7 @@ mod requests;
 mod services;
 mod slices;
 mod successors;
+mod users;
 mod workloads;
 
 use super::*;

@@ -6,7 +6,7 @@
 use super::{PkiConfig, PkiError, renewal_reason};
 use crate::machine::State;
 use crate::pki::authority::{self, Subject};
-use crate::pki::identity::ADMINS_GROUP;
+use crate::pki::identity::{ADMIN_USER, ADMINS_GROUP};
 use crate::pki::revocation::is_revoked;
 use crate::runtime::time::now_ms;
 use fairlead_proto::internal::v1::Authority;
@@ -70,12 +70,12 @@ pub fn admin_config(authorities: &[Authority], servers: &[String]) -> Result<Str
 
 fn issue(state: &State, authorities: &[Authority], servers: &[String]) -> Result<String, PkiError> {
     let (key, request) = tls::certificate_request(&[])?;
-    let subject = Subject::User("admin".into(), vec![ADMINS_GROUP.into()]);
+    let subject = Subject::User(ADMIN_USER.into(), vec![ADMINS_GROUP.into()]);
     let id = subject.revocation_id(state);
     let certificate =
         authority::sign_after_revocation(authorities, &subject, id, &request, now_ms(), ADMIN_CERT_LIFETIME)?;
     let credentials = Credentials { ca: authority::bundle(authorities), certificate, key };
-    Ok(render_client_config("fairlead", "admin", servers, &credentials))
+    Ok(render_client_config("fairlead", ADMIN_USER, servers, &credentials))
 }
 
 /// Renders a kubeconfig-shaped client configuration with one context.
