@@ -115,6 +115,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "fairlead/v1/users.proto",
         "fairlead/v1/members.proto",
         "fairlead/v1/hosts.proto",
+        "fairlead/v1/own_node.proto",
         "fairlead/v1/network.proto",
         "fairlead/v1/policy.proto",
         "fairlead/v1/traffic.proto",

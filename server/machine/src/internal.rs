@@ -9,6 +9,11 @@ pub use crate::users::{is_news, user_certificates};
 
 /// The machine version from which users' certificates are recorded, and a user can be deleted.
 pub const USERS_VERSION: u32 = crate::version::USERS_VERSION;
+/// The machine version from which a Node gets [`DRAINED_BY_ITSELF`].
+pub const OWN_DRAIN_VERSION: u32 = crate::version::OWN_DRAIN_VERSION;
+/// The annotation of a Node that has begun its drain itself, and may therefore end it. A user who removes it takes the
+/// drain over.
+pub const DRAINED_BY_ITSELF: &str = "node.fairlead.io/drained-by-itself";
 
 /// Returns the Services that select `pod`.
 #[must_use]

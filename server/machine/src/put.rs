@@ -7,10 +7,11 @@
 use crate::balancer::{moves, pools, status};
 use crate::delete::check_endpoints_writable;
 use crate::delete::{self, Removable};
+use crate::internal::DRAINED_BY_ITSELF;
 use crate::outcome::CommandResult;
 use crate::quota;
 use crate::transaction::Transaction;
-use crate::version::{APPLICATIONS_VERSION, PRIORITIES_VERSION};
+use crate::version::{APPLICATIONS_VERSION, OWN_DRAIN_VERSION, PRIORITIES_VERSION};
 use crate::{expansion, outcome, service, slices};
 use fairlead_proto::convert::record;
 use fairlead_proto::internal::v1::{Put, Rejection, put::Precondition};
@@ -91,6 +92,7 @@ fn create(txn: &mut Transaction<'_>, by: &str, key: &Key, mut object: Object) ->
         Some(object::Kind::Node(new)) => {
             new.host_report.clear();
             drain_with_cordon(txn, new, &Node::default());
+            record_who_drains(txn, by, new, &Node::default());
         }
         Some(object::Kind::Pod(_) | object::Kind::Event(_)) | None => {}
         Some(_) => record::reset_status(&mut object),
@@ -126,6 +128,7 @@ fn update(
             new.status.clone_from(&old.status);
             new.host_report.clone_from(&old.host_report);
             drain_with_cordon(txn, new, old);
+            record_who_drains(txn, by, new, old);
         }
         (Some(object::Kind::Pod(new)), Some(object::Kind::Pod(old))) => new.status.clone_from(&old.status),
         (Some(object::Kind::Service(new)), Some(object::Kind::Service(old))) => {
@@ -218,6 +221,20 @@ fn drain_with_cordon(txn: &Transaction<'_>, new: &mut Node, old: &Node) {
         annotations.remove(CORDONED_BY_DRAIN);
         annotations.extend(is_marked.then(|| (CORDONED_BY_DRAIN.to_owned(), "true".to_owned())));
         new.spec.get_or_insert_default().unschedulable = is_marked;
+    }
+}
+
+/// Marks a drain that the node begins itself. The mark ends with that drain, so it never covers a user's later one.
+fn record_who_drains(txn: &Transaction<'_>, by: &str, new: &mut Node, old: &Node) {
+    let [was_drained, is_drained] = [old, new].map(crate::derive::is_draining);
+    if txn.state.machine_version() < OWN_DRAIN_VERSION || (was_drained && is_drained) {
+        return;
+    }
+    let metadata = new.metadata.get_or_insert_default();
+    if is_drained && by.strip_prefix("node:") == Some(metadata.name.as_str()) {
+        metadata.annotations.insert(DRAINED_BY_ITSELF.to_owned(), "true".to_owned());
+    } else {
+        metadata.annotations.remove(DRAINED_BY_ITSELF);
     }
 }
 

@@ -85,6 +85,9 @@ const OLDER_FLOWS_VERSION: u32 = 22;
 /// The machine version from which users' certificates are recorded, and a user can be deleted.
 pub(crate) const USERS_VERSION: u32 = 22;
 
+/// The machine version from which a Node records that it has drained itself.
+pub(crate) const OWN_DRAIN_VERSION: u32 = 22;
+
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
 /// [`MACHINE_VERSION`] and adding a case to `version_of_fields`. An annotation has its version in the table of annotations.
 #[must_use]

@@ -34,7 +34,7 @@ const LONG_RUNNING_RPCS: [&str; 5] = [
     "grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
 ];
 /// RPCs with large responses and no side effects, which can still be rejected after the response is built.
-const READ_ONLY_RPCS: [&str; 12] = [
+const READ_ONLY_RPCS: [&str; 16] = [
     "fairlead.v1.Objects/Get",
     "fairlead.v1.Objects/List",
     "fairlead.v1.Objects/Revisions",
@@ -42,6 +42,10 @@ const READ_ONLY_RPCS: [&str; 12] = [
     "fairlead.v1.Cluster/Dataplane",
     "fairlead.v1.Cluster/History",
     "fairlead.v1.Maintenance/Diagnose",
+    "fairlead.v1.OwnNode/GetOwnObjects",
+    "fairlead.v1.OwnNode/GetOwnTraffic",
+    "fairlead.v1.OwnNode/ListPeers",
+    "fairlead.v1.Users/ListUsers",
     "fairlead.v1.Policies/ExplainPolicy",
     "fairlead.v1.Policies/GetPolicyStatus",
     "fairlead.v1.Policies/ListDenials",

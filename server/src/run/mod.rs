@@ -56,9 +56,10 @@ use fairlead_proto::tasks::Tasks;
 use fairlead_proto::v1::{
     access_server::AccessServer, bootstrap_server::BootstrapServer, cluster_server::ClusterServer,
     hosts_server::HostsServer, maintenance_server::MaintenanceServer, members_server::MembersServer,
-    network_server::NetworkServer, objects_server::ObjectsServer, policies_server::PoliciesServer,
-    restarts_server::RestartsServer, revocations_server::RevocationsServer, traffic_server::TrafficServer,
-    users_server::UsersServer, workload_states_server::WorkloadStatesServer, workloads_server::WorkloadsServer,
+    network_server::NetworkServer, objects_server::ObjectsServer, own_node_server::OwnNodeServer,
+    policies_server::PoliciesServer, restarts_server::RestartsServer, revocations_server::RevocationsServer,
+    traffic_server::TrafficServer, users_server::UsersServer, workload_states_server::WorkloadStatesServer,
+    workloads_server::WorkloadsServer,
 };
 use fairlead_server_dns as dns;
 use futures::future::BoxFuture;
@@ -389,8 +390,10 @@ async fn grpc_routes(
     let hosts = HostsService {
         access: access.clone(),
         objects: objects.clone(),
+        cluster: cluster.clone(),
         cluster_domain: sessions.cluster_domain.clone(),
     };
+    let own_node = OwnNodeServer::new(hosts.clone()).max_decoding_message_size(512 * 1024);
     let routes = ObjectsServer::new(objects.clone());
     let routes = routes.max_decoding_message_size(MAX_REQUEST_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES);
     let routes = tonic::service::Routes::new(routes)
@@ -410,6 +413,7 @@ async fn grpc_routes(
         .add_service(MaintenanceServer::new(maintenance).max_decoding_message_size(MAX_ADMIN_REQUEST))
         .add_service(MembersServer::new(members).max_decoding_message_size(MAX_ADMIN_REQUEST))
         .add_service(HostsServer::new(hosts).max_decoding_message_size(MAX_ADMIN_REQUEST))
+        .add_service(own_node.max_encoding_message_size(MAX_MESSAGE_BYTES))
         .add_service(health_service)
         .add_service(reflection);
     Ok(FastPathService::new(objects, routes.prepare()))

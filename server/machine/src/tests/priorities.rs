@@ -169,3 +169,24 @@ fn only_a_new_cordon_drains() {
     cordon(&mut world, "a", false);
     assert!(world.node("a").metadata.unwrap().annotations.is_empty());
 }
+
+#[test]
+fn only_a_drain_that_the_node_has_begun_is_marked_as_its_own() {
+    let mut world = with_backup();
+    let cordon_as = |world: &mut World, by: &str, is_cordoned: bool| {
+        let mut node = world.node("a");
+        node.spec.get_or_insert_default().unschedulable = is_cordoned;
+        let entry = fairlead_proto::internal::v1::Entry {
+            at_ms: world.now_ms,
+            by: by.to_owned(),
+            command: Some(fairlead_proto::internal::v1::Command { kind: Some(update_command(node)) }),
+            ..Default::default()
+        };
+        assert_eq!(world.run_entry(entry).outcome.rejection, None);
+        world.node("a").metadata.unwrap().annotations.contains_key(crate::internal::DRAINED_BY_ITSELF)
+    };
+    assert!(cordon_as(&mut world, "node:a", true));
+    assert!(!cordon_as(&mut world, "user:a", false));
+    assert!(!cordon_as(&mut world, "user:a", true));
+    assert!(!cordon_as(&mut world, "node:a", true), "the user's drain stays the user's");
+}

@@ -1,16 +1,17 @@
 //! Takes a host's node and member out of the cluster. Every step can be repeated.
 
 use super::HostsService;
-use crate::api::admission::{self, Admitted};
+use super::own_node::drain_command;
 use crate::api::members::manage_error_status;
 use crate::api::status;
 use crate::controller::orphaned_pods::removal_step;
 use crate::machine::pod_network::held_ranges;
 use crate::pki::Identity;
 use crate::raft::membership::ManageError;
-use fairlead_proto::internal::v1::{Delete, command, manage_request::Change, put};
+use crate::sync::drained_pods::drained_pods;
+use fairlead_proto::internal::v1::{Delete, command, manage_request::Change};
 use fairlead_proto::model::{Key, annotations};
-use fairlead_proto::v1::{Kind, Object, ReleasePodRangesRequest, RemoveRequest, object};
+use fairlead_proto::v1::{Kind, ReleasePodRangesRequest, RemoveRequest};
 use tonic::Status;
 
 /// Maximum number of times that a step reads the state and proposes what is still missing.
@@ -26,15 +27,8 @@ impl HostsService {
             let Some(live) = live.filter(|live| !live.metadata().annotations.contains_key(annotations::DRAIN)) else {
                 return Ok(state.revision());
             };
-            let mut object = Object::clone(&live);
-            if let Some(object::Kind::Node(node)) = &mut object.kind {
-                node.metadata.get_or_insert_default().annotations.insert(annotations::DRAIN.into(), "true".into());
-                node.spec.get_or_insert_default().unschedulable = true;
-            }
-            let drained = Admitted { object, manifest: None, warnings: Vec::new() };
-            let mut put = admission::update(&drained, &live, false).map_err(status::admission_failed)?;
-            put.precondition = Some(put::Precondition::ExpectRevision(live.metadata().revision));
-            self.propose_all(identity, vec![command::Kind::Put(put)]).await?;
+            let drain = drain_command(&live, true, &drained_pods(live.metadata()))?;
+            self.propose_all(identity, vec![drain]).await?;
         }
         Err(Status::aborted(format!("node {name} keeps changing; try again")))
     }

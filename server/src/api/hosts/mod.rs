@@ -4,9 +4,11 @@
 
 mod expose;
 mod leave;
+mod own_node;
 mod preflight;
 
 use crate::api::access::AccessService;
+use crate::api::cluster::ClusterService;
 use crate::api::guard::caller;
 use crate::api::objects::ObjectsService;
 use crate::cluster::own_status;
@@ -21,11 +23,12 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use tonic::{Request, Response, Status};
 
-/// Implements the `Hosts` gRPC service.
+/// Implements the `Hosts` and `OwnNode` gRPC services.
 #[derive(Clone)]
 pub(crate) struct HostsService {
     pub access: AccessService,
     pub objects: ObjectsService,
+    pub cluster: ClusterService,
     pub cluster_domain: String,
 }
 

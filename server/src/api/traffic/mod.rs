@@ -20,18 +20,39 @@ use tonic::{Request, Response, Status};
 impl traffic_server::Traffic for ClusterService {
     async fn get_traffic(&self, request: Request<GetTrafficRequest>) -> Result<Response<TrafficReport>, Status> {
         let identity = caller(&request);
-        let query = build_query(&self.consensus.local_snapshot().state, &identity, request.into_inner())?;
-        // Older servers and agents ignore the query. With `only_ejections` they answer at no cost.
-        let request = DataplaneRequest { traffic: Some(query.clone()), only_ejections: true, ..Default::default() };
-        let answers = self.query_nodes(request).await?.into_inner().nodes;
+        let query = build_query(&self.consensus.local_snapshot().state, Some(&identity), request.into_inner())?;
+        let answers = self.query_nodes(dataplane_request(String::new(), &query)).await?.into_inner().nodes;
         let snapshot = self.consensus.local_snapshot();
         let may_read = |namespace: &str| authz::authorize(&snapshot.state, &identity, Verb::Read, namespace).is_ok();
         Ok(Response::new(merge::merge(&snapshot.state, &query, answers, may_read)))
     }
 }
 
-/// Validates and authorizes a request.
-fn build_query(state: &State, identity: &Identity, request: GetTrafficRequest) -> Result<TrafficQuery, Status> {
+impl ClusterService {
+    /// Returns the figures of one node for that node itself, which has counted them and so may see all.
+    pub(super) async fn traffic_of_node(
+        &self,
+        node: String,
+        request: GetTrafficRequest,
+    ) -> Result<TrafficReport, Status> {
+        let query = build_query(&self.consensus.local_snapshot().state, None, request)?;
+        let answers = self.query_nodes(dataplane_request(node.clone(), &query)).await?.into_inner().nodes;
+        let mut report = merge::merge(&self.consensus.local_snapshot().state, &query, answers, |_| true);
+        // The other nodes were not asked.
+        report.uncounted_nodes.retain(|uncounted| uncounted.node == node);
+        report.nodes = 1;
+        Ok(report)
+    }
+}
+
+/// Returns the request for `node`, or for all nodes if that is empty.
+fn dataplane_request(node: String, query: &TrafficQuery) -> DataplaneRequest {
+    // Older servers and agents ignore the query. With `only_ejections` they answer at no cost.
+    DataplaneRequest { node, traffic: Some(query.clone()), only_ejections: true, ..DataplaneRequest::default() }
+}
+
+/// Validates a request, and limits it to what `user` may read if there is one.
+fn build_query(state: &State, user: Option<&Identity>, request: GetTrafficRequest) -> Result<TrafficQuery, Status> {
     let GetTrafficRequest { namespace, service, window_seconds } = request;
     if window_seconds > MAX_WINDOW_SECONDS {
         return Err(status::bad_request(format!("the window must be at most {MAX_WINDOW_SECONDS} seconds")));
@@ -41,9 +62,12 @@ fn build_query(state: &State, identity: &Identity, request: GetTrafficRequest) -
         if !service.is_empty() {
             return Err(status::bad_request("a request for one Service must name its namespace"));
         }
-        return Ok(TrafficQuery { namespaces: readable_namespaces(state, identity)?, service, window_seconds });
+        let readable = user.map(|user| readable_namespaces(state, user)).transpose()?;
+        return Ok(TrafficQuery { namespaces: readable.unwrap_or_default(), service, window_seconds });
     }
-    authz::authorize(state, identity, Verb::Read, &namespace)?;
+    if let Some(user) = user {
+        authz::authorize(state, user, Verb::Read, &namespace)?;
+    }
     let key = if service.is_empty() {
         Key::new(Kind::Namespace, "", namespace.as_str())
     } else {
