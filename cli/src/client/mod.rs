@@ -161,7 +161,7 @@ pub enum Verb {
     /// Check permissions and manage role bindings
     #[command(subcommand)]
     Auth(access::AuthVerb),
-    /// Create user certificates and manage bearer tokens
+    /// Create, list and delete users and their bearer tokens
     #[command(subcommand)]
     User(access::UserVerb),
     /// View the client configuration and switch contexts

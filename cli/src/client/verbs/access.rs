@@ -3,6 +3,7 @@
 use crate::client::Session;
 use crate::client::config::{self, Target};
 use crate::client::connect::{InterceptedChannel, ServerPool};
+use crate::client::diagnosis::findings::TextOrJson;
 use crate::client::failure::Failure;
 use crate::client::output::{print, to_yaml_string};
 use crate::client::retry::RequestKind;
@@ -128,6 +129,17 @@ pub enum UserVerb {
     /// Create a key and certificate for a user and print its client configuration; grant access with --role or
     /// `fairlead auth bind`
     Create(CreateUserArgs),
+    /// List who has access: users with their groups, roles, certificates and tokens
+    List {
+        /// Output format
+        #[arg(short, long, value_enum, default_value = "text")]
+        output: TextOrJson,
+    },
+    /// End a user's access: revoke its certificates, delete its tokens and roles, and close its connections
+    Delete {
+        /// Name of the user, as shown by `fairlead user list`
+        name: String,
+    },
     /// Create, list and delete bearer tokens, for use with kubectl, --token-file and programs without a client
     /// certificate
     #[command(subcommand)]
@@ -354,6 +366,8 @@ fn describe_scope(namespace: &str) -> String {
 pub async fn user(global: &GlobalOptions, verb: UserVerb) -> Result<(), Failure> {
     let args = match verb {
         UserVerb::Create(args) => args,
+        UserVerb::List { output } => return super::users::list(global, output).await,
+        UserVerb::Delete { name } => return super::users::delete(global, &name).await,
         UserVerb::Token(verb) => return user_token(global, verb).await,
     };
     let mut target = global.target()?;

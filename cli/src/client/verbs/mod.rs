@@ -36,6 +36,7 @@ pub mod status;
 pub mod token;
 pub mod top;
 pub mod trace;
+mod users;
 pub mod wait;
 pub mod watch;
 pub mod why;

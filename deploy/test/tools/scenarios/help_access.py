@@ -55,6 +55,8 @@ def users(site: Site) -> None:
         f"{may('alice.yaml', 'write')}; kubectl --kubeconfig alice.yaml get services",
     )
     site.example("fairlead cert revoke user:alice", "fairlead --config alice.yaml auth whoami 2>&1 | grep revoked")
+    site.shell("fairlead user create alice --role editor > alice.yaml")
+    site.example("fairlead user delete alice", f"! {may('alice.yaml', 'read')}; ! fairlead user list | grep alice")
     certificate = """sed -n 's/.*client-certificate-data"*: "*\\([^",]*\\).*/\\1/p' bob.yaml | base64 -d"""
     day = 24 * 3600
     site.example(
