@@ -1,7 +1,7 @@
 //! Reads the client configuration (a file in kubeconfig format) and resolves which servers to use.
 //!
 //! In order of precedence: flags and environment variables, the client configuration, a running `fairlead dev`,
-//! the administrator's configuration on a server, loopback.
+//! the files that `config_files` finds, loopback.
 //!
 //! Invariant: plaintext is used only if `--insecure` or the file's `insecure-plaintext` requests it.
 
@@ -55,6 +55,8 @@ pub struct Cluster {
     pub certificate_authority: String,
     /// The CAs as base64-encoded PEM. Takes precedence over `certificate_authority`.
     pub certificate_authority_data: String,
+    /// The name that kubectl expects in the server's certificate, if not the one in the URL.
+    pub tls_server_name: String,
     /// Connects without TLS. This field is a Fairlead extension to kubeconfig.
     pub insecure_plaintext: bool,
     /// What other programs, and [`add_grpc_servers`], have added.
@@ -65,8 +67,13 @@ pub struct Cluster {
 const EXTENSION: &str = "fairlead.io/grpc";
 
 impl Cluster {
+    /// Returns the CAs in PEM format, or an empty string if there are none.
+    pub(super) fn ca(&self) -> Result<String, Failure> {
+        load_pem(&self.certificate_authority_data, &self.certificate_authority)
+    }
+
     /// Returns the comma-separated addresses of the gRPC API.
-    fn grpc_servers(&self) -> &str {
+    pub(super) fn grpc_servers(&self) -> &str {
         let ours = self.extensions.iter().find(|entry| entry["name"] == EXTENSION);
         ours.and_then(|entry| entry["extension"]["server"].as_str()).unwrap_or(&self.server)
     }
@@ -241,7 +248,7 @@ pub fn resolve(overrides: &Overrides<'_>, file: Option<&ClientConfig>) -> Result
 }
 
 impl ClientConfig {
-    fn context(&self, requested: Option<&str>) -> Result<Option<&Context>, Failure> {
+    pub(super) fn context(&self, requested: Option<&str>) -> Result<Option<&Context>, Failure> {
         let name = requested.unwrap_or(&self.current_context);
         if name.is_empty() {
             return Ok(None);
@@ -260,7 +267,7 @@ impl ClientConfig {
         user: &str,
         token_file: Option<&Path>,
     ) -> Result<Option<ClientAuth>, Failure> {
-        let ca = load_pem(&cluster.certificate_authority_data, &cluster.certificate_authority)?;
+        let ca = cluster.ca()?;
         if ca.is_empty() {
             return Ok(None);
         }
@@ -276,7 +283,7 @@ impl ClientConfig {
         Ok(Some((Credentials { ca, certificate, key }, user.token()?)))
     }
 
-    fn cluster(&self, name: &str) -> Result<&Cluster, Failure> {
+    pub(super) fn cluster(&self, name: &str) -> Result<&Cluster, Failure> {
         let found = self.clusters.iter().find(|entry| entry.name == name);
         found
             .map(|entry| &entry.cluster)

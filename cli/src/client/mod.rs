@@ -7,6 +7,7 @@ mod bearer;
 mod changes;
 mod columns;
 mod config;
+mod config_files;
 mod connect;
 mod connectivity_matrix;
 mod diagnosis;
@@ -164,7 +165,7 @@ pub enum Verb {
     /// Create, list and delete users and their bearer tokens
     #[command(subcommand)]
     User(access::UserVerb),
-    /// View the client configuration and switch contexts
+    /// Import the file that gives you access, view the client configuration, and switch contexts
     #[command(subcommand)]
     Config(contexts::ConfigVerb),
     /// Print a kubeconfig file for kubectl
@@ -194,7 +195,7 @@ impl GlobalOptions {
             Some(path) => Some(config::read(path)?),
             None if self.insecure => None,
             None => match config::running_dev_config().filter(|_| !has_connection_flags) {
-                None => installation::default_client_config()?,
+                None => config_files::find(self.context.as_deref())?,
                 dev => dev,
             },
         };

@@ -103,15 +103,20 @@ pub fn command_failure(error: anyhow::Error) -> Failure {
     Failure::local(with_causes(&*error))
 }
 
+/// Returns the path of the administrator's configuration, if this host is a server and the caller may read it.
+pub fn readable_admin_config() -> Option<&'static Path> {
+    [layout::ADMIN_CONFIG, layout::ADMIN_LINK].into_iter().map(Path::new).find(|path| File::open(path).is_ok())
+}
+
 /// Reads the administrator's configuration if this host is a server.
 ///
 /// # Errors
 /// Fails with advice if the host is part of a cluster but the caller has no credentials.
 pub fn default_client_config() -> Result<Option<ClientConfig>, Failure> {
-    if let Some(path) = [layout::ADMIN_CONFIG, layout::ADMIN_LINK].into_iter().find(|path| File::open(path).is_ok()) {
-        return config::read(Path::new(path)).map(Some);
+    if let Some(path) = readable_admin_config() {
+        return config::read(path).map(Some);
     }
-    let advice = "pass --config FILE with a configuration from `fairlead user create`";
+    let advice = "import a file from `fairlead user create` with `fairlead config import FILE`";
     if files::is_present(layout::ADMIN_LINK) {
         return Err(Failure::local(format!("{} is not readable; run this as root, or {advice}", layout::ADMIN_LINK)));
     }

@@ -389,7 +389,9 @@ pub async fn user(global: &GlobalOptions, verb: UserVerb) -> Result<(), Failure>
         servers.access(request, async |mut client: Client, request| client.issue_user(request).await).await?;
     let credentials = Credentials { ca: response.ca, certificate: response.certificate, key };
     let Some(role) = args.role else {
-        return print(&certificates::render_client_config("fairlead", &args.name, &target.servers, &credentials));
+        print(&certificates::render_client_config("fairlead", &args.name, &target.servers, &credentials))?;
+        print_import_command(&args.name);
+        return Ok(());
     };
     let scope = global.namespace.clone().unwrap_or_default();
     let binding = RoleBinding { subject: format!("user:{}", args.name), role: value_name(role), namespace: scope };
@@ -397,7 +399,18 @@ pub async fn user(global: &GlobalOptions, verb: UserVerb) -> Result<(), Failure>
     let target = Target { credentials: Some(credentials), token: None, ..target };
     let mut document = config::kubeconfig(&super::kubeconfig::default_url(&target)?, &target);
     config::add_grpc_servers(&mut document, &target.servers);
-    print(&to_yaml_string(&document)?)
+    print(&to_yaml_string(&document)?)?;
+    print_import_command(&args.name);
+    Ok(())
+}
+
+/// Says what the new user has to do with the configuration that was just printed.
+fn print_import_command(user: &str) {
+    let redirected_to = std::fs::read_link("/proc/self/fd/1").ok().filter(|path| path.is_file());
+    let file = redirected_to.and_then(|path| Some(path.file_name()?.to_str()?.to_owned()));
+    let needs_no_quotes = |name: &String| name.chars().all(|it| it.is_ascii_alphanumeric() || "-_.@+".contains(it));
+    let file = file.filter(needs_no_quotes).unwrap_or_else(|| format!("{user}.yaml"));
+    eprintln!("The file has a private key. Give it only to {user}, who runs:\n\n  fairlead config import {file}\n");
 }
 
 /// Grants a role, and returns the sentence that says so.

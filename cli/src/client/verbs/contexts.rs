@@ -1,10 +1,12 @@
-//! The `config` command: views the client configuration and switches contexts. Fields that other tools store in the
-//! file are preserved.
+//! The `config` command: imports and views the client configuration, and switches contexts. Fields that other tools
+//! store in the file are preserved.
 
-use crate::client::config;
+mod import;
+
 use crate::client::failure::Failure;
 use crate::client::output::{print, to_yaml_string};
 use crate::client::table::Aligner;
+use crate::client::{config, config_files};
 use crate::options::GlobalOptions;
 use clap::Subcommand;
 use serde_json::Value;
@@ -13,6 +15,8 @@ use std::path::Path;
 /// Subcommands of `config`.
 #[derive(Debug, Subcommand)]
 pub enum ConfigVerb {
+    /// Add a file from `fairlead user create` to your client configuration, ~/.config/fairlead/config.yaml
+    Import(import::ImportArgs),
     /// Print the name of the current context
     CurrentContext,
     /// List the contexts in the client configuration
@@ -41,12 +45,17 @@ pub enum ConfigVerb {
 /// Runs `config`.
 ///
 /// # Errors
-/// Fails if no configuration file is specified, the file cannot be read or written, or the context does not exist.
+/// Fails if there is no configuration file, the file cannot be read or written, or the context does not exist.
 pub fn run(global: &GlobalOptions, verb: ConfigVerb) -> Result<(), Failure> {
-    let path = global.config.as_deref().ok_or_else(|| {
-        Failure::local("no client configuration specified; pass --config FILE or set FAIRLEAD_CONFIG")
-    })?;
+    let path = &global.config.clone().or_else(config_files::own_path).unwrap_or_default();
+    if global.config.is_none() && !path.exists() && !matches!(verb, ConfigVerb::Import(_)) {
+        return Err(Failure::local(
+            "you have no client configuration; import the file that you were given with `fairlead config import FILE`, \
+             or pass --config FILE",
+        ));
+    }
     match verb {
+        ConfigVerb::Import(args) => import::run(global, &args),
         ConfigVerb::CurrentContext => {
             let file = config::read(path)?;
             if file.current_context.is_empty() {

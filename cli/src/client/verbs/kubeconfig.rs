@@ -29,7 +29,7 @@ pub struct KubeconfigArgs {
 }
 
 /// The HTTPS port to use when `--url` is not set.
-const DEFAULT_HTTPS_PORT: u16 = 7443;
+pub(super) const DEFAULT_HTTPS_PORT: u16 = 7443;
 /// The Service in the default namespace whose endpoints are the servers.
 const SERVICE_NAME: &str = "kubernetes";
 /// A name that every server's certificate has, whichever ClusterIP the Service was given.

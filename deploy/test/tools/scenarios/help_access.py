@@ -56,6 +56,11 @@ def users(site: Site) -> None:
     )
     site.example("fairlead cert revoke user:alice", "fairlead --config alice.yaml auth whoami 2>&1 | grep revoked")
     site.shell("fairlead user create alice --role editor > alice.yaml")
+    site.example("fairlead config import alice.yaml", may("~/.config/fairlead/config.yaml", "write"))
+    site.example(
+        "fairlead config import alice.yaml --config ~/.kube/config", "kubectl --kubeconfig ~/.kube/config get services"
+    )
+    site.shell("rm ~/.config/fairlead/config.yaml ~/.kube/config")
     site.example("fairlead user delete alice", f"! {may('alice.yaml', 'read')}; ! fairlead user list | grep alice")
     certificate = """sed -n 's/.*client-certificate-data"*: "*\\([^",]*\\).*/\\1/p' bob.yaml | base64 -d"""
     day = 24 * 3600
