@@ -3,7 +3,7 @@
 use super::plan::{self, Host, Mode};
 use super::render::{self, Settings};
 use super::verify::{self, Baseline};
-use super::{InstallArgs, cluster, inspect_host, lock, print_line, probe, run_steps, summarize, upstreams, warn};
+use super::{InstallArgs, Report, cluster, inspect_host, lock, probe, run_steps, summarize, upstreams, warn};
 use crate::options::GlobalOptions;
 use fairlead_proto::convert::is_dns1123_label;
 use fairlead_proto::model::DEFAULT_NAMESPACE;
@@ -15,6 +15,7 @@ use std::path::Path;
 use std::time::Duration;
 
 pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow::Result<()> {
+    let report = if args.is_part_of_set_up { Report::Nothing } else { Report::EveryStep };
     let named = global.namespace.clone().filter(|name| !name.is_empty());
     if let Some(name) = &named {
         anyhow::ensure!(is_dns1123_label(name), "--namespace: {name:?} is not a valid namespace name");
@@ -47,14 +48,14 @@ pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow
     // Look-ups fail while systemd-resolved restarts, so only servers that the user has named take effect at once.
     host.avoids_restart = args.is_part_of_set_up || settings.follows_members;
     let plan = plan::install(&host, mode, &settings)?;
-    print_line(&format!("name servers: {}", render::join(&settings.name_servers)));
-    print_line(&format!("search domains: {}", settings.search_list(&[]).join(" ")));
+    report.line(&format!("name servers: {}", render::join(&settings.name_servers)));
+    report.line(&format!("search domains: {}", settings.search_list(&[]).join(" ")));
     plan.warnings.iter().for_each(|warning| warn(warning));
     let hidden = find_hidden_names(&settings).await;
     if args.dry_run || plan.steps.is_empty() {
         hidden.iter().for_each(|(name, addresses)| warn_hidden(name, &render::join(addresses)));
-        run_steps(&plan.steps, args.dry_run)?;
-        summarize(&plan.steps, "configured", args.dry_run);
+        run_steps(&plan.steps, args.dry_run, report)?;
+        summarize(&plan.steps, "configured", args.dry_run, report);
         return Ok(());
     }
     let names = hidden.iter().map(|(name, _)| name.clone()).chain(cluster.server_names).chain(args.verify);
@@ -67,12 +68,12 @@ pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow
         addresses.into_iter().for_each(|addresses| warn_hidden(name, &render::join(&addresses)));
     }
     let led_back = upstreams::leading_to_fairlead(&own, false).await;
-    let result = match run_steps(&plan.steps, false) {
+    let result = match run_steps(&plan.steps, false, report) {
         Ok(()) => find_harm(&baseline, &own, &led_back).await,
         Err(error) => Err(error),
     };
     if let Err(error) = result {
-        return match run_steps(&plan::undo(&host, &inspect_host()?), false) {
+        return match run_steps(&plan::undo(&host, &inspect_host()?), false, report) {
             Ok(()) => Err(error.context("the host's resolver is as it was")),
             Err(undo) => Err(error.context(format!("{undo:#}; run `fairlead dns uninstall`"))),
         };
@@ -82,7 +83,7 @@ pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow
     {
         warn("this host's programs do not resolve cluster names; check the hosts line of /etc/nsswitch.conf");
     }
-    summarize(&plan.steps, "configured", false);
+    summarize(&plan.steps, "configured", false, report);
     Ok(())
 }
 

@@ -3,7 +3,7 @@
 use super::cluster::{self, Cluster};
 use super::plan::{self, Mode};
 use super::render::Settings;
-use super::{inspect_host, install, lock, probe, read_files, run_steps, upstreams};
+use super::{Report, inspect_host, install, lock, probe, read_files, run_steps, upstreams};
 use crate::options::GlobalOptions;
 use fairlead_server_dns::NODE_LOCAL_ADDRESS;
 use fairlead_server_dns::host_resolvers::resolv_conf::MAX_NAME_SERVERS;
@@ -48,7 +48,7 @@ pub(super) async fn follow(global: &GlobalOptions) -> anyhow::Result<()> {
     // This changes the list alone, and must not start a standby that is stopped.
     host.standby = None;
     let plan = plan::install(&host, mode, &Settings { name_servers, ..installed })?;
-    run_steps(&plan.steps, false)
+    run_steps(&plan.steps, false, Report::EveryStep)
 }
 
 /// Returns the new list. A member stays listed while it is down, and so does any other address that works, because a

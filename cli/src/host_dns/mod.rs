@@ -105,7 +105,7 @@ pub struct UninstallArgs {
 pub async fn main(global: &GlobalOptions, command: DnsCommand) -> anyhow::Result<()> {
     match command {
         DnsCommand::Install(args) => install::install(global, args).await,
-        DnsCommand::Uninstall(args) => uninstall(args.dry_run).await,
+        DnsCommand::Uninstall(args) => uninstall(args.dry_run, Report::EveryStep).await,
         DnsCommand::Refresh => refresh::run(global).await,
     }
 }
@@ -146,7 +146,7 @@ pub async fn install_on_node(global: &GlobalOptions, servers: Option<Vec<String>
 }
 
 /// Runs `dns uninstall`.
-pub async fn uninstall(dry_run: bool) -> anyhow::Result<()> {
+pub async fn uninstall(dry_run: bool, report: Report) -> anyhow::Result<()> {
     let _lock = lock().await?;
     let mut host = inspect_host()?;
     let domains = own_search_domains(&host.files, &host.hostname);
@@ -160,14 +160,14 @@ pub async fn uninstall(dry_run: bool) -> anyhow::Result<()> {
     plan.warnings.iter().for_each(|warning| warn(warning));
     let is_verified = !dry_run && host.files.is_installed();
     let baseline = if is_verified { Some(Baseline::record(Vec::new(), &domains).await) } else { None };
-    run_steps(&plan.steps, dry_run)?;
+    run_steps(&plan.steps, dry_run, report)?;
     // There is no way back, because Fairlead is usually about to be removed.
     if let Some(baseline) = baseline {
         for worse in baseline.compare().await {
             warn(&format!("a look-up is worse without Fairlead; check the host's name servers: {worse}"));
         }
     }
-    summarize(&plan.steps, "restored", dry_run);
+    summarize(&plan.steps, "restored", dry_run, report);
     Ok(())
 }
 
@@ -217,18 +217,35 @@ fn unit_state(name: &str) -> anyhow::Result<Option<plan::UnitState>> {
     Ok(unit.map(|unit| plan::UnitState { is_enabled: unit.is_enabled(), is_active: unit.is_active() }))
 }
 
-fn run_steps(steps: &[Step], dry_run: bool) -> anyhow::Result<()> {
+/// What a command prints besides its warnings.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum Report {
+    EveryStep,
+    /// For `init`, `join` and `leave`, to which all this is one step of their own.
+    Nothing,
+}
+
+impl Report {
+    /// Prints a line and ignores errors, because a closed pipe must not interrupt the steps.
+    fn line(self, line: &str) {
+        if self == Self::EveryStep {
+            crate::console::write_lines(std::io::stdout(), line);
+        }
+    }
+}
+
+fn run_steps(steps: &[Step], dry_run: bool, report: Report) -> anyhow::Result<()> {
     for step in steps {
         if !dry_run {
             apply::run(Path::new("/"), step)?;
         }
-        print_line(&format!("{step}{}", if dry_run { " (dry run)" } else { "" }));
+        report.line(&format!("{step}{}", if dry_run { " (dry run)" } else { "" }));
         if matches!(step, Step::Write(RESOLV_CONF, _))
             && !dry_run
             && let Some(vpn) = ForwardingVpn::find(Path::new("/"))
         {
             let ForwardingVpn { name, saved_file, .. } = vpn;
-            print_line(&format!("{name} manages /{RESOLV_CONF}, so the change is in /{saved_file}"));
+            report.line(&format!("{name} manages /{RESOLV_CONF}, so the change is in /{saved_file}"));
             if let Err(error) = apply::reload(vpn) {
                 warn(&format!("{name} still forwards to the former name servers ({error}); restart it"));
             }
@@ -238,16 +255,11 @@ fn run_steps(steps: &[Step], dry_run: bool) -> anyhow::Result<()> {
 }
 
 /// Prints the last line, such as `host resolver unchanged`. Scripts rely on it.
-fn summarize(steps: &[Step], outcome: &str, dry_run: bool) {
+fn summarize(steps: &[Step], outcome: &str, dry_run: bool, report: Report) {
     let outcome = if steps.is_empty() { "unchanged" } else { outcome };
-    print_line(&format!("host resolver {outcome}{}", if dry_run { " (dry run)" } else { "" }));
+    report.line(&format!("host resolver {outcome}{}", if dry_run { " (dry run)" } else { "" }));
 }
 
 fn warn(message: &str) {
     eprintln!("warning: {message}");
-}
-
-/// Prints a line and ignores errors, because a closed pipe must not interrupt the steps.
-fn print_line(line: &str) {
-    crate::console::write_lines(std::io::stdout(), line);
 }

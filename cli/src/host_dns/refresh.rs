@@ -4,7 +4,7 @@
 //! does not report changes while it runs. A program that undoes every change is answered more and more slowly.
 
 use super::plan::{self, Mode, Step};
-use super::{LOCK, inspect_host, install, lock, members, read_files, run_steps, summarize, upstreams, warn};
+use super::{LOCK, Report, inspect_host, install, lock, members, read_files, run_steps, summarize, upstreams, warn};
 use crate::options::GlobalOptions;
 use crate::system::lock::Lock;
 use crate::system::notify::notify_ready;
@@ -80,7 +80,7 @@ async fn refresh() -> anyhow::Result<Option<Vec<u8>>> {
                 let reason =
                     if is_suspended { "the DNS standby has failed" } else { "its name server forwards to Fairlead" };
                 warn(&format!("/{RESOLV_CONF} is left as it is, because {reason}"));
-                summarize(&[], "configured", false);
+                summarize(&[], "configured", false, Report::EveryStep);
                 return Ok(Some(replacement.to_vec()));
             }
         }
@@ -125,9 +125,9 @@ async fn try_refresh() -> anyhow::Result<bool> {
         if is_overwrite && read_files().resolv_conf != host.files.resolv_conf {
             return Ok(false);
         }
-        run_steps(std::slice::from_ref(step), false)?;
+        run_steps(std::slice::from_ref(step), false, Report::EveryStep)?;
     }
-    summarize(&plan.steps, "configured", false);
+    summarize(&plan.steps, "configured", false, Report::EveryStep);
     Ok(true)
 }
 

@@ -113,7 +113,7 @@ async fn leave(mut record: Record, installed: &Installed, steps: Steps, force: b
         excuse(drain(node, installed).await)?;
     }
     if crate::host_dns::is_installed() && steps.begin("Restoring the host's resolver") {
-        crate::host_dns::uninstall(false).await?;
+        crate::host_dns::uninstall(false, crate::host_dns::Report::Nothing).await?;
     }
     if steps.begin("Stopping the daemons") {
         [ADDRESS_HOOK_UNIT, STANDBY_UNIT, AGENT.unit, PODMAN_UNIT, SERVER.unit]
