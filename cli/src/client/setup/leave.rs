@@ -3,7 +3,7 @@
 //! Invariant: without `--force`, a voter's data is deleted only after the cluster has removed that voter.
 
 use super::membership::{Membership, examine_member, is_own_address, unknown};
-use super::{uninstall, units};
+use super::{program, uninstall, units};
 use crate::client::installation::hosts_client::{OwnIdentity, known_servers};
 use crate::client::installation::installed::Installed;
 use crate::client::installation::layout::{ADDRESS_HOOK_UNIT, AGENT, HELPER_UNITS, PODMAN_UNIT, SERVER, STANDBY_UNIT};
@@ -56,7 +56,15 @@ pub async fn run(args: &LeaveArgs) -> anyhow::Result<()> {
         println!("This disk comes from another machine, which keeps its place in the cluster.");
         record.phase = Phase::Left;
     }
+    let path = program::in_use(&record).to_owned();
     leave(record, &installed, Steps { dry_run: args.dry_run }, args.force).await?;
+    if !args.dry_run && program::is_packaged() {
+        println!("The package fairlead stays; remove it with your package manager if you no longer need it.");
+    } else if !args.dry_run && crate::system::files::is_present(&path) {
+        println!(
+            "The program {path} stays, because the set-up did not install it; delete it if you no longer need it."
+        );
+    }
     println!("{}", if args.dry_run { "Nothing was changed." } else { "This host has left the cluster." });
     Ok(())
 }

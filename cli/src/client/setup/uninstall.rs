@@ -107,7 +107,13 @@ pub async fn run(record: &Record, installed: &Installed, steps: Steps) -> anyhow
     if !steps.dry_run {
         DAEMONS.iter().try_for_each(|daemon| restore_config(record, daemon, is_packaged))?;
     }
-    if !own_files.is_empty() && steps.begin("Removing the units, users and program that the set-up installed") {
+    let has_program = own_files.iter().any(|path| path == record.program());
+    let installed = match own_files.len() {
+        1 if has_program => "program",
+        _ if has_program => "units, users and program",
+        _ => "units and users",
+    };
+    if !own_files.is_empty() && steps.begin(&format!("Removing the {installed} that the set-up installed")) {
         record.created_users.iter().filter(|_| !is_packaged).try_for_each(|user| remove_user(user))?;
         own_files.iter().try_for_each(remove)?;
     }
