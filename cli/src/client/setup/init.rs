@@ -8,6 +8,7 @@ use crate::client::installation::preflight::{self, Purpose, require_unchanged};
 use crate::client::installation::record::{Phase, Record};
 use crate::client::installation::restore::{self, Restore};
 use crate::client::installation::{HostArgs, addresses, firewall, request_error};
+use crate::client::plural::counted;
 use crate::client::verbs::network::{EnableArgs, Transport};
 use crate::client::verbs::{access, token};
 use crate::console::write_lines;
@@ -76,6 +77,7 @@ pub async fn run(global: &GlobalOptions, args: &InitArgs) -> anyhow::Result<()> 
     let restore = args.restore.as_deref().map(|file| Restore::new(file, &args.identity)).transpose()?;
     let request =
         change::Request { is_behind_nat: args.behind_nat, is_forced: args.force, ..change::Request::new(&args.host) };
+    let is_repeated = restore.is_none() && earlier.as_ref().is_some_and(|(record, _)| record.phase == Phase::Complete);
     match (earlier, restore) {
         (Some((record, plan)), Some(backup)) if record.phase == Phase::Complete => {
             anyhow::ensure!(
@@ -117,6 +119,10 @@ pub async fn run(global: &GlobalOptions, args: &InitArgs) -> anyhow::Result<()> 
     }
     if Record::load()?.and_then(|record| record.plan).is_some_and(|plan| plan.is_trial()) {
         println!("\nThe backup works; see `fairlead get services -A`. End the trial with `fairlead leave --force`.");
+        return Ok(());
+    }
+    if is_repeated {
+        write_lines(std::io::stdout(), &format!("\n{}", describe_growth(count_voters(global).await)));
         return Ok(());
     }
     print_join_commands(global, args.token_ttl).await?;
@@ -237,6 +243,25 @@ fn adopt_identity(plan: &mut Plan, restored: &SavedCluster) -> anyhow::Result<()
     let founding_address = Some(address.clone()).filter(|address| *address != plan.peer_address());
     plan.server.get_or_insert_default().founding_address = founding_address;
     Ok(())
+}
+
+/// Returns the number of servers that vote, or `None` if no server says.
+async fn count_voters(global: &GlobalOptions) -> Option<usize> {
+    let status = admin_session(global).ok()?.servers.status().await.ok()?;
+    Some(status.members.iter().filter(|member| member.voter).count())
+}
+
+/// Says how to add hosts to a cluster that exists already. It makes no tokens, which nobody may have wanted.
+fn describe_growth(voters: Option<usize>) -> String {
+    const COMMAND: &str = "fairlead token create --print-join-command";
+    match voters {
+        Some(voters @ ..=2) => format!(
+            "The cluster has {}, and needs three to survive the loss of a host.\n\
+             For the command that adds one, run `{COMMAND} --role server`.",
+            counted(voters, "server")
+        ),
+        _ => format!("For the command that adds a host, run `{COMMAND}`."),
+    }
 }
 
 async fn print_join_commands(global: &GlobalOptions, ttl: Duration) -> anyhow::Result<()> {
