@@ -86,6 +86,12 @@ impl ServerPool {
         }
     }
 
+    /// Replaces the limit for each request, as in [`Self::new`].
+    #[must_use]
+    pub(super) fn with_request_timeout(self, timeout: Duration) -> Self {
+        Self { request_timeout: if timeout.is_zero() { NO_TIMEOUT } else { timeout }, ..self }
+    }
+
     /// Also uses the members in `cache`, after the configured servers, and keeps it current.
     #[must_use]
     pub(super) fn with_member_cache(self, cache: Option<MemberCache>) -> Self {

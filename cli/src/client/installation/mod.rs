@@ -123,7 +123,7 @@ pub fn default_client_config() -> Result<Option<ClientConfig>, Failure> {
     if files::is_present(layout::RECORD) {
         return Err(Failure::local(format!(
             "only servers have the administrator's credentials; run this on one, or {advice}. On this node, root can \
-             run `check`, `why`, `status`, `get`, `expose` and `restart`"
+             run `status`, `check`, `why`, `get`, `top`, `expose` and `restart`, and `drain` the node itself"
         )));
     }
     Ok(None)

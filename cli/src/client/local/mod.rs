@@ -1,10 +1,12 @@
 //! `check`, `why`, `status` and `get` on a host that is only a node, where root has no user's credentials.
 //!
-//! They read the view that the agent has saved and ask the agent itself, so they work without any server.
+//! They read the view that the agent has saved and ask the agent itself, so they work without any server. `drain` and
+//! `top` need one, and use the node's [`connection`].
 //!
-//! Invariant: they show nothing that the agent does not have.
+//! Invariant: they show nothing that the agent does not have or could not ask for.
 
 pub mod check;
+pub mod connection;
 mod endpoints;
 pub mod objects;
 pub mod status;

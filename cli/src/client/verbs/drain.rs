@@ -7,6 +7,7 @@
 //! bypass a LoadBalancer get only a warning. A drain that would leave a Service's clients without any endpoint is
 //! refused before anything is changed.
 
+mod caller;
 mod connections;
 mod traffic;
 mod undo;
@@ -18,9 +19,11 @@ use crate::client::output::print;
 use crate::client::targets::{self, Targets};
 use crate::client::{Session, programmed};
 use crate::options::{GlobalOptions, duration};
+use caller::Caller;
 use clap::Args;
 use fairlead_proto::model::{Key, annotations};
-use fairlead_proto::v1::{DeleteRequest, Input, Kind, Object, UpdateRequest, WriteEffect, WriteOptions, input, object};
+use fairlead_proto::v1::{Kind, Object, WriteEffect, object};
+use fairlead_server::machine::internal::DRAINED_BY_ITSELF;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -86,7 +89,8 @@ pub async fn run(global: &GlobalOptions, args: &DrainArgs) -> Result<(), Failure
             "--undo applies only to nodes; a pod that is marked for deletion cannot be restored",
         ));
     }
-    let drain = Drain { session: &global.session()?, grace: args.grace };
+    let caller = &Caller::new(global, &nodes)?;
+    let drain = Drain { caller, session: caller.session(), grace: args.grace };
     if args.undo {
         return undo::run(&drain, &nodes, args).await;
     }
@@ -97,12 +101,13 @@ pub async fn run(global: &GlobalOptions, args: &DrainArgs) -> Result<(), Failure
     let grace_end = Instant::now() + Duration::from_secs(drain.grace_seconds().into());
     let drained = drain.run(&pods, &nodes, args.timeout).await?;
     if args.wait_for_connections {
-        connections::wait(drain.session, &drained, grace_end).await?;
+        connections::wait(caller, &drained, grace_end).await?;
     }
     Ok(())
 }
 
 struct Drain<'a> {
+    caller: &'a Caller,
     session: &'a Session,
     grace: Duration,
 }
@@ -112,11 +117,11 @@ impl Drain<'_> {
     async fn find_pods(&self, pods: &[&str], nodes: &[&str]) -> Result<BTreeSet<PodName>, Failure> {
         let mut leaving = BTreeSet::new();
         for &name in pods {
-            self.session.get_object(&Key::new(Kind::Pod, self.session.namespace.as_str(), name)).await?;
+            self.caller.get_object(&Key::new(Kind::Pod, self.session.namespace.as_str(), name)).await?;
             leaving.insert((self.session.namespace.clone(), name.to_owned()));
         }
         for &name in nodes {
-            self.session.get_object(&Key::new(Kind::Node, "", name)).await?;
+            self.caller.get_object(&Key::new(Kind::Node, "", name)).await?;
             leaving.extend(self.pods_on_node(name).await?);
         }
         Ok(leaving)
@@ -127,12 +132,12 @@ impl Drain<'_> {
         let mut failures = Vec::new();
         for namespace in leaving.iter().map(|(namespace, _)| namespace).collect::<BTreeSet<_>>() {
             let filter = Filter { namespace: namespace.clone(), chunk_size: DEFAULT_CHUNK_SIZE, ..Filter::default() };
-            let mut local = self.session.list_stored(&SERVICES, &filter).await?;
+            let mut local = self.caller.list_stored(&SERVICES, &filter).await?;
             local.retain(|object| {
                 let spec = object.as_service().and_then(|service| service.spec.as_ref());
                 spec.is_some_and(ties_clients_to_a_node)
             });
-            for record in self.session.list_stored(&ENDPOINTS, &filter).await? {
+            for record in self.caller.list_stored(&ENDPOINTS, &filter).await? {
                 let is_local = local.iter().any(|service| service.metadata().name == record.metadata().name);
                 if record.as_endpoints().is_some_and(|record| loses_last_endpoint(record, leaving, is_local)) {
                     let qualifier = if is_local { ON_SAME_NODE } else { "" };
@@ -232,14 +237,10 @@ impl Drain<'_> {
         let key = Key::new(Kind::Node, "", name);
         let mut attempt = 1;
         loop {
-            let mut object = self.session.get_object(&key).await?;
+            let mut object = self.caller.get_object(&key).await?;
             change(&mut object);
-            let request = UpdateRequest {
-                input: Some(Input { form: Some(input::Form::Object(object.clone())) }),
-                options: Some(WriteOptions::default()),
-            };
-            match self.session.servers.update(request).await {
-                Ok(response) => return Ok((object, response.revision)),
+            match self.caller.update_node(&object).await {
+                Ok(revision) => return Ok((object, revision)),
                 Err(failure) if failure.is_conflict() && attempt < MAX_ATTEMPTS => attempt += 1,
                 Err(failure) => return Err(failure),
             }
@@ -249,7 +250,7 @@ impl Drain<'_> {
     async fn stored_pods_on(&self, node: &str) -> Result<Vec<Object>, Failure> {
         let filter =
             Filter { fields: format!("spec.nodeName={node}"), chunk_size: DEFAULT_CHUNK_SIZE, ..Filter::default() };
-        self.session.list_stored(&PODS, &filter).await
+        self.caller.list_stored(&PODS, &filter).await
     }
 
     async fn pods_on_node(&self, node: &str) -> Result<Vec<PodName>, Failure> {
@@ -262,21 +263,19 @@ impl Drain<'_> {
     }
 
     /// Marks a pod for deletion. Returns the revision at which the change is in effect.
-    async fn terminate_pod(&self, (namespace, name): &PodName) -> Result<u64, Failure> {
-        let seconds = i64::from(self.grace_seconds());
-        let request = DeleteRequest {
-            key: Some(Key::new(Kind::Pod, namespace.as_str(), name.as_str()).to_wire()),
-            grace_period_seconds: Some(seconds),
-            ..DeleteRequest::default()
-        };
-        let response = self.session.servers.delete(request).await?;
-        print(&match response.effect() {
+    async fn terminate_pod(&self, pod: &PodName) -> Result<u64, Failure> {
+        let ((namespace, name), seconds) = (pod, i64::from(self.grace_seconds()));
+        let (effect, revision) = self.caller.delete_pod(pod, "", seconds).await?;
+        print(&match effect {
+            WriteEffect::Unchanged if matches!(self.caller, Caller::Node(_)) => {
+                format!("pod/{name} out of service in {namespace} namespace; it stays, because a user has created it\n")
+            }
             WriteEffect::Terminating => {
                 format!("pod/{name} terminating in {namespace} namespace (grace {seconds}s)\n")
             }
             _ => format!("pod/{name} deleted from {namespace} namespace immediately: no live agent manages it\n"),
         })?;
-        Ok(response.revision)
+        Ok(revision)
     }
 
     /// Returns a failure for each LoadBalancer address that one of `nodes` still announces. Adds those that have left
@@ -288,7 +287,7 @@ impl Drain<'_> {
         let fields = "spec.type=LoadBalancer".to_owned();
         let filter = Filter { fields, chunk_size: DEFAULT_CHUNK_SIZE, ..Filter::default() };
         let mut failures = Vec::new();
-        for object in self.session.list_stored(&SERVICES, &filter).await? {
+        for object in self.caller.list_stored(&SERVICES, &filter).await? {
             for assignment in object.as_service().iter().flat_map(|service| &service.assignments) {
                 moved.extend(nodes.contains(&assignment.former_owner.as_str()).then(|| assignment.ip.clone()));
                 let owners = assignment.nodes.iter().filter(|node| nodes.contains(&node.as_str()));
@@ -315,8 +314,8 @@ impl Drain<'_> {
         let mut remaining = Vec::new();
         for namespace in namespaces {
             let filter = Filter { namespace: namespace.clone(), chunk_size: DEFAULT_CHUNK_SIZE, ..Filter::default() };
-            let services = self.session.list_stored(&SERVICES, &filter).await?;
-            let records = self.session.list_stored(&ENDPOINTS, &filter).await?;
+            let services = self.caller.list_stored(&SERVICES, &filter).await?;
+            let records = self.caller.list_stored(&ENDPOINTS, &filter).await?;
             for service in services.iter().filter_map(Object::as_service) {
                 let name = service.metadata.as_ref().map_or("", |metadata| metadata.name.as_str());
                 let record =
@@ -334,6 +333,8 @@ fn set_drain_mark(object: &mut Object, drained: bool) {
     if let Some(metadata) = object.metadata_mut() {
         if drained {
             metadata.annotations.insert(annotations::DRAIN.to_owned(), "true".to_owned());
+            // A user takes over a drain that the node has begun, so that the node cannot end it.
+            metadata.annotations.remove(DRAINED_BY_ITSELF);
         } else {
             metadata.annotations.remove(annotations::DRAIN);
         }

@@ -2,8 +2,8 @@
 //!
 //! Invariant: it never returns early for lack of an answer. A node that does not count may still have connections.
 
+use super::caller::Caller;
 use super::traffic::PodName;
-use crate::client::Session;
 use crate::client::failure::Failure;
 use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
 use crate::client::kinds::PODS;
@@ -18,12 +18,12 @@ use tokio::time::Instant;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Waits for the connections to the `drained` pods, at most until `grace_end`.
-pub(super) async fn wait(session: &Session, drained: &BTreeSet<PodName>, grace_end: Instant) -> Result<(), Failure> {
-    let mut busy = pods_by_node(session, drained).await?;
+pub(super) async fn wait(caller: &Caller, drained: &BTreeSet<PodName>, grace_end: Instant) -> Result<(), Failure> {
+    let mut busy = pods_by_node(caller, drained).await?;
     let progress = Progress::start("waiting for open connections");
     let mut status = String::new();
     loop {
-        let counting = count_all(session, &busy);
+        let counting = count_all(caller, &busy);
         // After the grace period the pods are gone, and a count of 0 would hide that their connections were reset.
         let Ok(counts) = tokio::time::timeout_at(grace_end, counting).await else { break };
         busy.retain(|node, _| counts.get(node) != Some(&Ok(0)));
@@ -45,14 +45,11 @@ pub(super) async fn wait(session: &Session, drained: &BTreeSet<PodName>, grace_e
 }
 
 /// Returns `NAMESPACE/NAME` of those `drained` pods that still exist, by node.
-async fn pods_by_node(
-    session: &Session,
-    drained: &BTreeSet<PodName>,
-) -> Result<BTreeMap<String, Vec<String>>, Failure> {
+async fn pods_by_node(caller: &Caller, drained: &BTreeSet<PodName>) -> Result<BTreeMap<String, Vec<String>>, Failure> {
     let mut by_node = BTreeMap::<_, Vec<_>>::new();
     for namespace in drained.iter().map(|(namespace, _)| namespace).collect::<BTreeSet<_>>() {
         let filter = Filter { namespace: namespace.clone(), chunk_size: DEFAULT_CHUNK_SIZE, ..Filter::default() };
-        for object in session.list_stored(&PODS, &filter).await? {
+        for object in caller.list_stored(&PODS, &filter).await? {
             let name = &object.metadata().name;
             let Some(spec) = object.as_pod().and_then(|pod| pod.spec.as_ref()) else { continue };
             if !spec.node_name.is_empty() && drained.contains(&(namespace.clone(), name.clone())) {
@@ -66,15 +63,15 @@ async fn pods_by_node(
 /// The number of open connections on each node, or why it is unknown.
 type Counts = BTreeMap<String, Result<u32, String>>;
 
-async fn count_all(session: &Session, pods_by_node: &BTreeMap<String, Vec<String>>) -> Counts {
+async fn count_all(caller: &Caller, pods_by_node: &BTreeMap<String, Vec<String>>) -> Counts {
     let mut counts = Counts::new();
     for (node, pods) in pods_by_node {
-        counts.insert(node.clone(), count(session, node, pods).await);
+        counts.insert(node.clone(), count(caller, node, pods).await);
     }
     counts
 }
 
-async fn count(session: &Session, node: &str, pods: &[String]) -> Result<u32, String> {
+async fn count(caller: &Caller, node: &str, pods: &[String]) -> Result<u32, String> {
     let request = DataplaneRequest {
         node: node.to_owned(),
         open_connections: Some(OpenConnectionsQuery { pods: pods.to_vec() }),
@@ -82,7 +79,7 @@ async fn count(session: &Session, node: &str, pods: &[String]) -> Result<u32, St
         only_ejections: true,
         ..DataplaneRequest::default()
     };
-    let response = session.servers.dataplane(request).await.map_err(|failure| failure.text_without_prefix())?;
+    let response = caller.count_connections(request).await.map_err(|failure| failure.text_without_prefix())?;
     let answer = response.nodes.into_iter().find_map(|node| node.answer).ok_or("its agent does not answer")?;
     match answer.open_connections {
         Some(open) => Ok(open.connections),

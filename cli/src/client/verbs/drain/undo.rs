@@ -13,7 +13,7 @@ use crate::client::programmed;
 use crate::client::progress::Progress;
 use fairlead_proto::model::annotations::DRAIN;
 use fairlead_proto::model::workload::WorkloadAnnotations;
-use fairlead_proto::v1::{Condition, DeleteRequest, Object};
+use fairlead_proto::v1::{Condition, Object};
 use fairlead_proto::view::NamespacedName;
 use fairlead_server::internal::{drained_pods, set_drained_pods};
 use std::collections::BTreeSet;
@@ -96,14 +96,10 @@ impl<'a> ReturningNode<'a> {
     }
 
     async fn delete(&mut self, pod: &Object) -> Result<(), Failure> {
-        let request = DeleteRequest {
-            key: Some(pod.key().to_wire()),
-            uid: pod.metadata().uid.clone(),
-            grace_period_seconds: Some(0),
-            ..DeleteRequest::default()
-        };
-        match self.drain.session.servers.delete(request).await {
-            Ok(response) => self.revision = response.revision,
+        let metadata = pod.metadata();
+        match self.drain.caller.delete_pod(&(metadata.namespace.clone(), metadata.name.clone()), &metadata.uid, 0).await
+        {
+            Ok((_, revision)) => self.revision = revision,
             // Its grace period has just ended, or its workload has restarted.
             Err(failure) if failure.is_not_found() || failure.is_conflict() => {}
             Err(failure) if failure.is_forbidden() => {
