@@ -3,10 +3,13 @@
 mod keyboard;
 mod render;
 
+use crate::client::Session;
 use crate::client::connect::ServerPool;
 use crate::client::diagnosis::findings::TextOrJson;
 use crate::client::failure::Failure;
 use crate::client::kinds::Resource;
+use crate::client::local::LocalNode;
+use crate::client::local::connection::NodeConnection;
 use crate::client::output::print;
 use crate::options::{GlobalOptions, duration};
 use clap::Args;
@@ -57,7 +60,11 @@ pub struct TopArgs {
 /// responds.
 pub async fn run(global: &GlobalOptions, args: &TopArgs) -> Result<(), Failure> {
     let service = parse_service(args.kind.as_deref(), args.name.as_deref())?;
-    let session = global.session()?;
+    let source = match LocalNode::open(global) {
+        Some(node) => Source::OwnNode(node.connect(global.request_timeout)?),
+        None => Source::Cluster(global.session()?),
+    };
+    let (Source::Cluster(session) | Source::OwnNode(NodeConnection { session, .. })) = &source;
     let is_one_namespace = !args.all_namespaces && global.namespace.as_deref().is_some_and(|name| !name.is_empty());
     let (namespace, service) = match service {
         Some(path) => path.split_once('/').unwrap_or((&session.namespace, path)),
@@ -75,13 +82,34 @@ pub async fn run(global: &GlobalOptions, args: &TopArgs) -> Result<(), Failure> 
     };
 
     tokio::select! {
-        result = keep_showing(args, &request, &session.servers) => result,
+        result = keep_showing(args, &request, &source) => result,
         Some(()) = keyboard::wait_for_quit(), if is_live_screen(args) => Ok(()),
     }
 }
 
+/// Whose connections are shown.
+enum Source {
+    Cluster(Session),
+    /// This host is a node without a user's credentials.
+    OwnNode(NodeConnection),
+}
+
+impl Source {
+    /// Returns the line that precedes the figures, if they are not those of the whole cluster.
+    fn heading(&self) -> String {
+        match self {
+            Self::Cluster(_) => String::new(),
+            Self::OwnNode(node) => format!("Only what {} sends or forwards; a server shows all nodes.\n", node.name),
+        }
+    }
+}
+
 /// Asks for the figures. A server that is cut off from the others misses nodes, so another one is asked then.
-async fn fetch(servers: &ServerPool, request: &GetTrafficRequest) -> Result<TrafficReport, Failure> {
+async fn fetch(source: &Source, request: &GetTrafficRequest) -> Result<TrafficReport, Failure> {
+    let servers = match source {
+        Source::Cluster(session) => &session.servers,
+        Source::OwnNode(node) => return node.traffic(request.clone()).await,
+    };
     let mut report = servers.traffic(request.clone()).await?;
     if report.uncounted_nodes.is_empty() {
         return Ok(report);
@@ -97,15 +125,16 @@ async fn fetch(servers: &ServerPool, request: &GetTrafficRequest) -> Result<Traf
     Ok(report)
 }
 
-async fn keep_showing(args: &TopArgs, request: &GetTrafficRequest, servers: &ServerPool) -> Result<(), Failure> {
-    show(args, request, &fetch(servers, request).await?)?;
+async fn keep_showing(args: &TopArgs, request: &GetTrafficRequest, source: &Source) -> Result<(), Failure> {
+    let heading = source.heading();
+    show(args, &heading, request, &fetch(source, request).await?)?;
     if args.once {
         return Ok(());
     }
     loop {
         tokio::time::sleep(REFRESH_INTERVAL).await;
-        match fetch(servers, request).await {
-            Ok(report) => show(args, request, &report)?,
+        match fetch(source, request).await {
+            Ok(report) => show(args, &heading, request, &report)?,
             Err(failure @ Failure::Connection(_)) => {
                 // Old figures must not stay on the screen as if they were current.
                 clear_screen(args);
@@ -116,12 +145,13 @@ async fn keep_showing(args: &TopArgs, request: &GetTrafficRequest, servers: &Ser
     }
 }
 
-fn show(args: &TopArgs, request: &GetTrafficRequest, report: &TrafficReport) -> Result<(), Failure> {
+fn show(args: &TopArgs, heading: &str, request: &GetTrafficRequest, report: &TrafficReport) -> Result<(), Failure> {
     let limit = if args.limit == 0 { usize::MAX } else { args.limit };
+    let other_lines = TRAILING_LINES + heading.lines().count();
     let tables = || match terminal_size() {
         // The first rows matter most, and they are the ones that would scroll away.
         Some((Width(columns), Height(lines))) if is_live_screen(args) && args.limit > 0 => {
-            let screen = Screen { columns: columns.into(), lines: usize::from(lines).saturating_sub(TRAILING_LINES) };
+            let screen = Screen { columns: columns.into(), lines: usize::from(lines).saturating_sub(other_lines) };
             render::text_within(request, report, args.limit, screen)
         }
         Some((Width(columns), _)) if std::io::stdout().is_terminal() => {
@@ -129,7 +159,7 @@ fn show(args: &TopArgs, request: &GetTrafficRequest, report: &TrafficReport) -> 
         }
         _ => render::text(request, report, limit, usize::MAX),
     };
-    let mut text = args.output.render_with(tables, || render::json(request, report))?;
+    let mut text = args.output.render_with(|| format!("{heading}{}", tables()), || render::json(request, report))?;
     if !args.once && args.output == TextOrJson::Text {
         text.push('\n');
     }
