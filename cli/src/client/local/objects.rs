@@ -1,37 +1,80 @@
-//! Turns a node's view into objects that `get` can print. They have only the fields that the node needs. Pure.
+//! Turns a node's view into objects that `get` can print. They have only the fields that the node needs.
+//!
+//! The view does not say how nodes are, so a server is asked for that if one responds.
 
 use super::LocalNode;
 use crate::client::failure::Failure;
 use crate::client::fetch::{Filter, Selection, not_found_failure, to_display_objects};
 use crate::client::kinds::Resource;
 use crate::client::output::{DisplayObject, str_at};
+use crate::client::table::rows::{EndpointCount, TableContext};
 use crate::client::targets::Targets;
+use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::v1::{
     Endpoint, Endpoints, Kind, Node, NodeAddress, NodeItem, NodeStatus, Object, ObjectMeta, Service, ServiceItem,
     ServiceSpec, object,
 };
 use fairlead_proto::view::NodeView;
+use std::collections::BTreeMap;
+use std::time::Duration;
 
-/// Returns the objects that `targets` name. `namespace` is empty for all.
+/// How long the servers have to say how the nodes are.
+const PEERS_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Returns the objects that `targets` name, and what their tables need. `namespace` is empty for all.
 ///
 /// # Errors
 /// Fails for a kind that nodes do not have.
-pub fn select(local: &LocalNode, targets: &Targets, namespace: &str) -> Result<Selection, Failure> {
+pub async fn select(
+    local: &LocalNode,
+    targets: &Targets,
+    namespace: &str,
+) -> Result<(Selection, TableContext), Failure> {
+    let view = &local.saved.view;
+    let mut context = TableContext { is_node_view: true, endpoints: count_endpoints(view), ..TableContext::default() };
+    let mut nodes: Vec<Node> = view.nodes.values().map(node).collect();
+    let mut resources = targets.types.iter().chain(targets.named.iter().map(|(resource, _)| resource));
+    if resources.any(|resource| resource.kind == Kind::Node) {
+        match async { local.connect(Some(PEERS_TIMEOUT))?.peers().await }.await {
+            Ok(peers) => (nodes, context.nodes, context.servers) = (peers.nodes, Some(peers.progress), peers.servers),
+            Err(_) => eprintln!("Warning: no server tells how the nodes are; see `fairlead check`"),
+        }
+    }
+
     let mut selection = Selection { objects: Vec::new(), failures: Vec::new() };
     for resource in &targets.types {
-        selection.objects.extend(list(&local.saved.view, resource, namespace)?);
+        match list(view, &nodes, resource, namespace) {
+            // `get all` includes kinds that only the servers have.
+            Err(_) if resource.in_all && targets.types.len() > 1 => {}
+            listed => selection.objects.extend(listed?),
+        }
     }
     for (resource, name) in &targets.named {
-        let mut all = list(&local.saved.view, resource, namespace)?.into_iter();
+        let mut all = list(view, &nodes, resource, namespace)?.into_iter();
         match all.find(|object| str_at(&object.value, "/metadata/name") == name) {
             Some(object) => selection.objects.push(object),
             None => selection.failures.push(not_found_failure(resource, name)),
         }
     }
-    Ok(selection)
+    Ok((selection, context))
 }
 
-fn list(view: &NodeView, resource: &'static Resource, namespace: &str) -> Result<Vec<DisplayObject>, Failure> {
+fn count_endpoints(view: &NodeView) -> BTreeMap<(String, String), EndpointCount> {
+    let mut counts = BTreeMap::new();
+    for service in view.services.values() {
+        let (item, total) = (service.item(), service.endpoints.values().count());
+        let ready = service.endpoints.values().filter(|endpoint| EndpointState::of(endpoint).is_healthy()).count();
+        counts.insert((item.namespace.clone(), item.name.clone()), EndpointCount { ready, total, revision: 0 });
+    }
+    counts
+}
+
+fn list(
+    view: &NodeView,
+    nodes: &[Node],
+    resource: &'static Resource,
+    namespace: &str,
+) -> Result<Vec<DisplayObject>, Failure> {
     let services = view.services.values();
     let kinds: Vec<object::Kind> = match resource.kind {
         Kind::Service => services.map(|it| object::Kind::Service(service(&it.item()))).collect(),
@@ -39,7 +82,7 @@ fn list(view: &NodeView, resource: &'static Resource, namespace: &str) -> Result
             services.map(|it| object::Kind::Endpoints(endpoints(&it.item(), it.endpoints.values()))).collect()
         }
         Kind::Pod => view.pods.values().cloned().map(object::Kind::Pod).collect(),
-        Kind::Node => view.nodes.values().map(|item| object::Kind::Node(node(item))).collect(),
+        Kind::Node => nodes.iter().cloned().map(object::Kind::Node).collect(),
         _ => {
             return Err(Failure::local(
                 "a node has only services, endpoints, nodes and its own pods; run this on a server, or pass --config",

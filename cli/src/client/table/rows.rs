@@ -13,13 +13,10 @@ use std::collections::BTreeMap;
 const MAX_LISTED_ENDPOINTS: usize = 3;
 const UNKNOWN: &str = "<unknown>";
 /// The columns that a node's view cannot fill. Their defaults would look like facts.
-const NOT_IN_VIEW: [(Kind, &str); 5] = [
-    (Kind::Service, "SELECTOR"),
-    (Kind::Service, "ENDPOINTS"),
-    (Kind::Node, "STATUS"),
-    (Kind::Node, "ROLES"),
-    (Kind::Node, "VERSION"),
-];
+const NOT_IN_VIEW: [(Kind, &str); 3] =
+    [(Kind::Service, "SELECTOR"), (Kind::Service, "PROGRAMMED"), (Kind::Pod, "RESTARTS")];
+/// The columns of a Node that a node can fill only while a server responds.
+const NOT_IN_VIEW_OF_NODES: [&str; 4] = ["STATUS", "ROLES", "VERSION", "EXTERNAL-IP"];
 
 /// The cluster state that the CLI's own columns need in addition to the object.
 #[derive(Clone, Debug, Default)]
@@ -68,12 +65,25 @@ pub fn cells(resource: &Resource, value: &Value, context: &TableContext, now: Ti
     }
     if context.is_node_view {
         for ((title, _), cell) in columns(resource).iter().zip(&mut cells) {
-            if NOT_IN_VIEW.contains(&(resource.kind, title)) {
+            let lacks_nodes = resource.kind == Kind::Node && context.nodes.is_none();
+            if NOT_IN_VIEW.contains(&(resource.kind, title))
+                || (lacks_nodes && NOT_IN_VIEW_OF_NODES.contains(&&**title))
+            {
                 UNKNOWN.clone_into(cell);
             }
         }
     }
     cells
+}
+
+/// Removes the columns that are unknown in every row. The first `header_rows` do not count.
+pub fn remove_unknown_columns(rows: &mut [Vec<String>], header_rows: usize) {
+    let width = rows.first().map_or(0, Vec::len);
+    for column in (0..width).rev() {
+        if rows.iter().skip(header_rows).all(|row| row[column] == UNKNOWN) {
+            rows.iter_mut().for_each(|row| drop(row.remove(column)));
+        }
+    }
 }
 
 fn add_service_cells(cells: &mut Vec<String>, service: &Value, context: &TableContext) {

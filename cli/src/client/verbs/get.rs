@@ -11,10 +11,11 @@ use crate::client::kinds::Resource;
 use crate::client::local::{self, LocalNode};
 use crate::client::output::{DisplayObject, Format, join_labels, print, sorted_pairs, str_at};
 use crate::client::table::Aligner;
-use crate::client::table::rows::{TableContext, cells, columns};
+use crate::client::table::rows::{TableContext, cells, columns, remove_unknown_columns};
 use crate::client::targets::Targets;
 use crate::options::GlobalOptions;
 use clap::Args;
+use fairlead_proto::v1::Kind;
 use jiff::Timestamp;
 
 /// Flags of `get`.
@@ -111,8 +112,9 @@ pub async fn run(global: &GlobalOptions, args: &GetArgs) -> Result<(), Failure> 
             return Err(Failure::local("on a node, `get` only lists; for this, run it on a server or pass --config"));
         }
         eprintln!("This is what node {} knows; a server has all objects and fields.", node.name);
-        let selected = local::objects::select(&node, &targets, if args.all_namespaces { "" } else { &node.namespace })?;
-        return finish(args, None, &node.namespace, &format, &targets, selected).await;
+        let namespace = if args.all_namespaces { "" } else { &node.namespace };
+        let (selected, context) = local::objects::select(&node, &targets, namespace).await?;
+        return finish(args, Source::Node(context), &node.namespace, &format, &targets, selected).await;
     }
     let mut session = global.session()?;
     if args.stale {
@@ -126,13 +128,19 @@ pub async fn run(global: &GlobalOptions, args: &GetArgs) -> Result<(), Failure> 
     } else {
         session.select_files(&args.files, "get").await?
     };
-    finish(args, Some(&session), &session.namespace, &format, &targets, selected).await
+    finish(args, Source::Servers(&session), &session.namespace, &format, &targets, selected).await
 }
 
-/// Prints the selected objects, and returns the failures. Without a `session`, the columns that need one are unknown.
+/// Where the columns come from that are not in the objects.
+enum Source<'a> {
+    Servers(&'a Session),
+    Node(TableContext),
+}
+
+/// Prints the selected objects, and returns the failures.
 async fn finish(
     args: &GetArgs,
-    session: Option<&Session>,
+    source: Source<'_>,
     namespace: &str,
     format: &Format,
     targets: &Targets,
@@ -144,7 +152,7 @@ async fn finish(
     if let Some(path) = &args.sort_by {
         sort::by_path(path, &mut selected.objects)?;
     }
-    let print_result = args.print(session, namespace, format, targets, &selected).await;
+    let print_result = args.print(source, namespace, format, targets, &selected).await;
     print_result.and_then(|()| Failure::combine(selected.failures))
 }
 
@@ -162,7 +170,7 @@ impl GetArgs {
 
     async fn print(
         &self,
-        session: Option<&Session>,
+        source: Source<'_>,
         namespace: &str,
         format: &Format,
         targets: &Targets,
@@ -187,9 +195,9 @@ impl GetArgs {
             }
             return Ok(());
         }
-        let context = match session {
-            Some(session) => session.fetch_table_context(&selected.objects, wide).await?,
-            None => TableContext { is_node_view: true, ..TableContext::default() },
+        let context = match source {
+            Source::Servers(session) => session.fetch_table_context(&selected.objects, wide).await?,
+            Source::Node(context) => context,
         };
         let mut groups: Vec<(&'static Resource, Vec<&DisplayObject>)> = Vec::new();
         for object in &selected.objects {
@@ -203,10 +211,15 @@ impl GetArgs {
         let tables: Vec<String> = groups
             .iter()
             .map(|(resource, objects)| {
-                let mut table = Table::new(resource, self, wide);
+                // Without a server, a node knows only the addresses of the nodes, which are a wide column.
+                let has_only_addresses = context.is_node_view && resource.kind == Kind::Node && context.nodes.is_none();
+                let mut table = Table::new(resource, self, wide || has_only_addresses);
                 table.with_kind |= multiple_kinds;
                 let mut rows = table.header();
                 rows.extend(objects.iter().map(|object| table.row(object, &context)));
+                if context.is_node_view {
+                    remove_unknown_columns(&mut rows, usize::from(!self.no_headers));
+                }
                 table.aligner.render(&rows)
             })
             .collect();
