@@ -66,7 +66,10 @@ fn import_adds_renews_and_never_replaces_another_user_or_cluster() {
     // Certificates tell their age in whole seconds.
     std::thread::sleep(std::time::Duration::from_millis(1_100));
     laptop.file("renewed.yaml", &first.ok(&["user", "create", "bob", "--group", "dev", "--ttl", "1h"], ""));
+    let edited = std::fs::read_to_string(&path).unwrap().replace("namespace: default", "namespace: mine");
+    std::fs::write(&path, edited).unwrap();
     assert!(laptop.run("config import renewed.yaml").unwrap().contains("was updated"));
+    assert_eq!(laptop.run("config get-contexts").unwrap().matches("mine").count(), 2);
     assert!(laptop.run("config import bob.yaml").unwrap_err().contains("has a newer certificate"));
     assert_eq!(laptop.run("auth whoami").unwrap(), "user:bob (dev)\n");
 

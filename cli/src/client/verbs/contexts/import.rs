@@ -239,25 +239,37 @@ impl Import {
 
     /// Puts this context into `document` under `name`, and returns the words for what that has done.
     fn store(&self, document: &mut Value, name: &str) -> &'static str {
-        let own = self.to_document(name);
-        let position = |entries: &[Value]| entries.iter().position(|entry| entry["name"] == name);
-        let has_entry = |list: &str| document[list].as_array().is_some_and(|entries| entries.contains(&own[list][0]));
-        // This keeps a namespace that the user has chosen since.
-        if has_entry("clusters") && has_entry("users") {
-            return "is already in";
-        }
-        let mut outcome = "was added to";
+        let (own, before) = (self.to_document(name), document.clone());
+        let mut is_new = false;
         for list in LISTS {
             let mut entries = document[list].as_array().cloned().unwrap_or_default();
-            if let Some(index) = position(&entries) {
-                entries[index] = own[list][0].clone();
-                outcome = "was updated in";
-            } else {
-                entries.push(own[list][0].clone());
+            match entries.iter_mut().find(|entry| entry["name"] == name) {
+                Some(entry) => renew(entry, &own[list][0]),
+                None => {
+                    entries.push(own[list][0].clone());
+                    is_new = true;
+                }
             }
             document[list] = entries.into();
         }
-        outcome
+        match is_new {
+            true => "was added to",
+            false if *document == before => "is already in",
+            false => "was updated in",
+        }
+    }
+}
+
+/// Renews an entry of one of the [`LISTS`]. What the user has chosen since stays, such as a namespace or a proxy.
+fn renew(entry: &mut Value, new: &Value) {
+    if let Some(user) = new.get("user") {
+        entry["user"] = user.clone();
+    }
+    let cluster = entry.get_mut("cluster").and_then(Value::as_object_mut);
+    if let (Some(cluster), Some(fields)) = (cluster, new["cluster"].as_object()) {
+        // kubectl refuses a path beside the data.
+        cluster.remove("certificate-authority");
+        cluster.extend(fields.clone());
     }
 }
 
