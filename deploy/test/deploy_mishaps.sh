@@ -186,8 +186,8 @@ mishap_nat() {
   # At the second attempt, the host reaches itself at the public address.
   for flag in --behind-nat ""; do
     succeeds flh1 "fairlead init --address 203.0.113.7 $flag"
-    succeeds flh1 'fairlead init --address 203.0.113.7'
     read_tokens
+    succeeds flh1 'fairlead init --address 203.0.113.7'
     succeeds flh2 "fairlead join $node_token && grep 203.0.113.7 /etc/fairlead/agent.toml"
     succeeds flh1 'fairlead expose port 8080 --name web --port 80'
     succeeds flh2 'curl -sSf -m 5 http://web/ && fairlead leave'

@@ -107,6 +107,8 @@ follow_tutorial() {
   said "has two voters"
   ready_nodes_are flh3 "$three" || fail "not all nodes are ready"
   [ "$(voters_on flh2)" = "$three" ] || fail "not all servers vote"
+  succeeds flh1 'fairlead token list > /tmp/tokens && fairlead init && fairlead token list | diff /tmp/tokens -'
+  ! grep "needs three" "$run/section.log" || fail "a repeated init asks for more servers"
   step "a Service by name and by LoadBalancer address"
   run_section "Reach a Service by name"
   said "hello:80"
@@ -216,10 +218,20 @@ phase_refusals() {
   refuses flh3 'fairlead expose port 8080 --name plain --type NodePort' "only a plain ClusterIP Service"
   succeeds flh3 'systemctl stop inner; fairlead expose port 8080 --name plain --port 80'
   serves flh1 http://plain/ flh3 || fail "the exposed port is not reached by name"
+  succeeds flh3 'fairlead get all && fairlead get nodes | grep "flh1 *Ready *server"'
+  succeeds flh3 'curl -sSf -m 5 "http://$(fairlead get service plain -o jsonpath={.spec.clusterIP})/"'
+  within 20 "the node does not see its own traffic" on flh3 'fairlead top --once | grep -qw plain'
+  refuses flh3 'fairlead drain node flh1' "only itself"
+  refuses flh3 'fairlead drain node flh3' "no other ready endpoint"
+  on flh1 'fairlead expose port 8080 --name plain --port 80' > /dev/null
+  succeeds flh3 'fairlead drain node flh3 --wait-for-connections'
+  serves flh1 http://plain/ flh1 || fail "the node that drained itself still serves"
+  succeeds flh3 'fairlead drain node flh3 --undo'
+  on flh1 'fairlead expose port 8080 --name plain --remove' > /dev/null
   succeeds flh3 'fairlead leave'
   is_unchanged flh3 || fail "flh3 is not as it was before"
-  [ -z "$(on flh1 fairlead get pods -o name)" ] || fail "the pods of a node that left stay"
-  held "it joins with a token without addresses, exposes a port and leaves"
+  ! on flh1 'fairlead get pods -o name | grep flh3' || fail "the pods of a node that left stay"
+  held "it joins with a token without addresses, exposes a port, drains itself and leaves"
 }
 
 # interrupt HOST COMMAND STEP DELAY: kills the command DELAY seconds after it has printed that many steps, if it still runs.

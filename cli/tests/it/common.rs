@@ -313,6 +313,15 @@ impl Cluster {
     }
 }
 
+/// Moves this thread and what it starts into a new network namespace. A command without flags would otherwise find the
+/// `fairlead dev` of another test.
+pub fn enter_own_network(tag: &str) -> fairlead_testkit::namespace::Namespaces {
+    let namespaces = fairlead_testkit::namespace::Namespaces::new(tag);
+    namespaces.add("host").unwrap();
+    namespaces.enter("host").unwrap();
+    namespaces
+}
+
 /// Runs a command with text on its standard input.
 pub fn run(command: &mut Command, stdin: &str) -> Output {
     use std::io::Write as _;

@@ -1,6 +1,6 @@
 //! A colleague imports their file, and commands find it. kubectl's files count only if they select a Fairlead cluster.
 
-use crate::common::{Cluster, FAIRLEAD, run, text, write};
+use crate::common::{Cluster, FAIRLEAD, enter_own_network, run, text, write};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -44,6 +44,7 @@ fn mode(path: &Path) -> u32 {
 
 #[test]
 fn import_adds_renews_and_never_replaces_another_user_or_cluster() {
+    let _network = enter_own_network("import1");
     let (first, second, laptop) = (Cluster::start_secure(1, &[]), Cluster::start_secure(1, &[]), Laptop::new());
     let created = first.run(&["user", "create", "bob", "--role", "viewer"], "");
     assert!(text(&created.stderr).contains("fairlead config import bob.yaml"), "{}", text(&created.stderr));
@@ -84,6 +85,7 @@ fn import_adds_renews_and_never_replaces_another_user_or_cluster() {
 
 #[test]
 fn files_of_kubectl_are_used_only_while_they_select_fairlead() {
+    let _network = enter_own_network("import2");
     let (cluster, laptop) = (Cluster::start_secure(1, &[]), Laptop::new());
     laptop.file("ann.yaml", &cluster.ok(&["user", "create", "ann", "--role", "viewer"], ""));
     std::fs::create_dir(laptop.0.path().join(".kube")).unwrap();

@@ -2,7 +2,7 @@
 //!
 //! Requires root, for the mount namespace in which a command finds the node's settings in `/etc`.
 
-use crate::common::{Cluster, FAIRLEAD, Process, eventually, run, service, text, write};
+use crate::common::{Cluster, FAIRLEAD, Process, enter_own_network, eventually, run, service, text, write};
 use fairlead_proto::tls::{self, Credentials, SERVER_NAME, Transport};
 use fairlead_proto::v1::own_node_client::OwnNodeClient;
 use fairlead_proto::v1::{HostRequest, OwnConnectionsRequest, OwnTrafficRequest, SetOwnDrainRequest};
@@ -67,6 +67,7 @@ fn on_node(cluster: &Cluster, arguments: &str) -> Result<String, String> {
 
 #[test]
 fn node_drains_itself_and_undoes_only_its_own_drain() {
+    let _network = enter_own_network("own1");
     let (cluster, _nodes) = start();
     let on_node = |arguments| on_node(&cluster, arguments);
     assert!(on_node("drain node b").unwrap_err().contains("may drain only itself"));
@@ -96,6 +97,7 @@ fn node_drains_itself_and_undoes_only_its_own_drain() {
 
 #[test]
 fn node_lists_real_values_and_leaves_out_what_it_does_not_know() {
+    let _network = enter_own_network("own2");
     let (mut cluster, _nodes) = start();
     cluster.ok(&["drain", "node", "b"], "");
     let first_columns = |table: String| -> Vec<String> {
@@ -117,6 +119,7 @@ fn node_lists_real_values_and_leaves_out_what_it_does_not_know() {
 
 #[test]
 fn servers_ignore_the_name_that_a_node_claims() {
+    let _network = enter_own_network("own3");
     let (cluster, _nodes) = start();
     cluster.ok(&["annotate", "node/b", "service/web", "note=private"], "");
     let read = |name: &str| std::fs::read_to_string(cluster.dir.path().join("a").join(name)).unwrap();
