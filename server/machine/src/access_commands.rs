@@ -1,10 +1,12 @@
 //! The commands that store, delete and use access records.
 
+pub(crate) mod users;
+
 use crate::access::{AUTHORITY_PREFIX, MAX_RECORDS_PER_KIND, REVOCATION_PREFIX, access_key, token_key};
+use crate::outcome;
 use crate::outcome::CommandResult;
 use crate::transaction::Transaction;
 use crate::version::OPERATIONS_VERSION;
-use crate::{outcome, users};
 use fairlead_proto::internal::v1::{
     AccessRecord, DeleteAccess, JoinToken, PutAccess, Rejection, UseToken, access_record, rejection::Code,
 };
@@ -58,7 +60,7 @@ pub(super) fn put(txn: &mut Transaction<'_>, put: &PutAccess) -> Result<CommandR
 }
 
 /// Returns the trusted generations of the client CA, oldest first.
-pub(super) fn client_ca_generations(txn: &Transaction<'_>) -> Vec<u32> {
+fn client_ca_generations(txn: &Transaction<'_>) -> Vec<u32> {
     let records = txn.state.access(&format!("{AUTHORITY_PREFIX}client/"));
     let generations = records.filter_map(|(_, record)| match &record.kind {
         Some(access_record::Kind::Authority(authority)) => Some(authority.generation),
@@ -130,6 +132,6 @@ pub(super) fn use_token(txn: &mut Transaction<'_>, command: &UseToken) -> Result
     Ok(CommandResult::configured(true))
 }
 
-pub(super) fn rejection(code: Code, message: String) -> Rejection {
+fn rejection(code: Code, message: String) -> Rejection {
     Rejection { code: code as i32, message, causes: Vec::new(), key: None }
 }

@@ -7,7 +7,7 @@ use crate::state::State;
 use crate::transaction::Transaction;
 use crate::{
     access_commands, address_reports, dedupe, delete, host_reports, members, nodes, outages, outcome,
-    pod_network_commands, put, users, version,
+    pod_network_commands, put, version,
 };
 use fairlead_proto::internal::v1::{Entry, InitCluster, Rejection, command};
 use fairlead_proto::model::Key;
@@ -88,7 +88,7 @@ fn execute(txn: &mut Transaction<'_>, by: &str, command: Option<command::Kind>) 
         command::Kind::InitCluster(init) => init_cluster(txn, &init),
         command::Kind::PutAccess(put) => access_commands::put(txn, &put),
         command::Kind::DeleteAccess(delete) => access_commands::delete(txn, &delete),
-        command::Kind::DeleteUser(revocation) => users::delete(txn, revocation),
+        command::Kind::DeleteUser(revocation) => access_commands::users::delete(txn, revocation),
         command::Kind::UseToken(use_token) => access_commands::use_token(txn, &use_token),
     }
 }

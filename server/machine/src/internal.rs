@@ -5,7 +5,7 @@ use crate::derive::selects;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Kind, Pod};
 
-pub use crate::users::{is_news, user_certificates};
+pub use crate::access_commands::users::{is_news, user_certificates};
 
 /// The machine version from which users' certificates are recorded, and a user can be deleted.
 pub const USERS_VERSION: u32 = crate::version::USERS_VERSION;

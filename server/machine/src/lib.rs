@@ -60,7 +60,6 @@ mod snapshot;
 mod state;
 mod tiers;
 mod transaction;
-mod users;
 pub mod version;
 
 #[cfg(not(without_compat))]

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::access::MAX_RECORDS_PER_KIND;
-use crate::users::user_certificates;
+use crate::access_commands::users::user_certificates;
 use crate::version::USERS_VERSION;
 use fairlead_proto::internal::v1::{
     AccessRecord, Authority, Binding, PutAccess, Revocation, SetMachineVersion, UserCertificate, access_record,

@@ -2,12 +2,12 @@
 //!
 //! Invariant: a revoked certificate has no record. A revocation removes them, and one that arrives late is dropped.
 
+use super::{client_ca_generations, put, rejection};
 use crate::State;
 use crate::access::{
     BINDING_PREFIX, MAX_RECORDS_PER_KIND, USER_CERTIFICATE_PREFIX, USER_TOKEN_PREFIX, revocation_key,
     user_certificate_key,
 };
-use crate::access_commands::{self, client_ca_generations, rejection};
 use crate::outcome::CommandResult;
 use crate::transaction::Transaction;
 use fairlead_proto::internal::v1::{
@@ -75,7 +75,7 @@ pub(super) fn forget_certificates(txn: &mut Transaction<'_>, subject: &str) {
 /// Revokes a user's certificates, and deletes its tokens and role bindings.
 ///
 /// The revocation stays, so the certificates are still rejected once the name is used again.
-pub(super) fn delete(txn: &mut Transaction<'_>, revocation: Revocation) -> Result<CommandResult, Rejection> {
+pub(crate) fn delete(txn: &mut Transaction<'_>, revocation: Revocation) -> Result<CommandResult, Rejection> {
     let user = revocation.subject.strip_prefix("user:").unwrap_or_default();
     let mut keys = certificate_keys(txn.state, user);
     keys.extend(txn.state.access(&format!("{BINDING_PREFIX}user:{user}/")).map(|(key, _)| key.clone()));
@@ -93,7 +93,7 @@ pub(super) fn delete(txn: &mut Transaction<'_>, revocation: Revocation) -> Resul
     }
     remove(txn, keys);
     let record = Some(AccessRecord { kind: Some(access_record::Kind::Revocation(revocation)) });
-    access_commands::put(txn, &PutAccess { record, create: false })?;
+    put(txn, &PutAccess { record, create: false })?;
     Ok(CommandResult::effect(WriteEffect::Deleted))
 }
 
