@@ -128,7 +128,8 @@ fn use_context(path: &Path, name: &str) -> Result<(), Failure> {
     }
     let mut value = config::read_value(path)?;
     value["current-context"] = name.into();
-    config::write_value(path, &value)?;
+    // A link, as into a repository of dotfiles, stays one.
+    config::write_value(&path.canonicalize().unwrap_or_else(|_| path.to_owned()), &value)?;
     print(&format!("Switched to context {name:?}.\n"))
 }
 

@@ -14,6 +14,7 @@ use crate::client::verbs::kubeconfig::{DEFAULT_HTTPS_PORT, default_url};
 use crate::console::escape_line;
 use crate::options::GlobalOptions;
 use clap::Args;
+use fairlead_proto::model::DEFAULT_NAMESPACE;
 use fairlead_proto::tls::{self, Validity};
 use fairlead_server::pki::Identity;
 use serde_json::{Value, json};
@@ -264,6 +265,9 @@ impl Import {
 fn renew(entry: &mut Value, new: &Value) {
     if let Some(user) = new.get("user") {
         entry["user"] = user.clone();
+    }
+    if new.get("context").is_some() && entry["context"]["namespace"] == DEFAULT_NAMESPACE {
+        entry["context"]["namespace"] = new["context"]["namespace"].clone();
     }
     let cluster = entry.get_mut("cluster").and_then(Value::as_object_mut);
     if let (Some(cluster), Some(fields)) = (cluster, new["cluster"].as_object()) {
