@@ -47,7 +47,7 @@ fn import_adds_renews_and_never_replaces_another_user_or_cluster() {
     let _network = enter_own_network("import1");
     let (first, second, laptop) = (Cluster::start_secure(1, &[]), Cluster::start_secure(1, &[]), Laptop::new());
     let created = first.run(&["user", "create", "bob", "--role", "viewer"], "");
-    assert!(text(&created.stderr).contains("fairlead config import bob.yaml"), "{}", text(&created.stderr));
+    assert!(text(&created.stderr).contains("\n  fairlead config import bob.yaml\n"), "{}", text(&created.stderr));
     laptop.file("bob.yaml", &text(&created.stdout));
     assert!(laptop.run("config import bob.yaml").unwrap().contains("It is the current context"));
     assert_eq!(laptop.run("auth whoami").unwrap(), "user:bob\n");

@@ -118,7 +118,10 @@ pub async fn run(global: &GlobalOptions, args: &InitArgs) -> anyhow::Result<()> 
         return Ok(());
     }
     if Record::load()?.and_then(|record| record.plan).is_some_and(|plan| plan.is_trial()) {
-        println!("\nThe backup works; see `fairlead get services -A`. End the trial with `fairlead leave --force`.");
+        write_lines(
+            std::io::stdout(),
+            "\nThe backup works; see `fairlead get services -A`. End the trial with `fairlead leave --force`.",
+        );
         return Ok(());
     }
     if is_repeated {

@@ -88,7 +88,7 @@ pub async fn run(global: &GlobalOptions, args: &JoinArgs) -> anyhow::Result<()> 
             println!("{} is now a server and a node; see `fairlead get nodes`.", plan.name);
             println!("{}", describe_backups()?);
             if let Some(text) = firewall::describe_own_admission().filter(|_| args.host.admit.is_empty()) {
-                println!("\n{text}");
+                crate::console::write_lines(std::io::stdout(), &format!("\n{text}"));
             }
         }
         (_, None) => {

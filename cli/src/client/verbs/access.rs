@@ -410,7 +410,10 @@ fn print_import_command(user: &str) {
     let file = redirected_to.and_then(|path| Some(path.file_name()?.to_str()?.to_owned()));
     let needs_no_quotes = |name: &String| name.chars().all(|it| it.is_ascii_alphanumeric() || "-_.@+".contains(it));
     let file = file.filter(needs_no_quotes).unwrap_or_else(|| format!("{user}.yaml"));
-    eprintln!("The file has a private key. Give it only to {user}, who runs:\n\n  fairlead config import {file}\n");
+    crate::console::write_lines(
+        std::io::stderr(),
+        &format!("The file has a private key. Give it only to {user}, who runs:\n\n  fairlead config import {file}"),
+    );
 }
 
 /// Grants a role, and returns the sentence that says so.

@@ -80,7 +80,7 @@ pub async fn run(global: &GlobalOptions, verb: TokenVerb) -> Result<(), Failure>
             print(&format!("{text}\n"))?;
             // Scripts run the standard output as it is.
             if let Some(admission) = args.print_join_command.then(firewall::describe_own_admission).flatten() {
-                eprintln!("\n{admission}");
+                crate::console::write_lines(std::io::stderr(), &format!("\n{admission}"));
             }
             Ok(())
         }
