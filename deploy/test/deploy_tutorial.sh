@@ -219,7 +219,7 @@ phase_refusals() {
   succeeds flh3 'systemctl stop inner; fairlead expose port 8080 --name plain --port 80'
   serves flh1 http://plain/ flh3 || fail "the exposed port is not reached by name"
   succeeds flh3 'fairlead get all && fairlead get nodes | grep "flh1 *Ready *server"'
-  succeeds flh3 'curl -sSf -m 5 "http://$(fairlead get service plain -o jsonpath={.spec.clusterIP})/"'
+  succeeds flh3 "curl -sSf -m 5 http://$(on flh3 fairlead get service plain -o 'jsonpath={.spec.clusterIP}')/"
   within 20 "the node does not see its own traffic" on flh3 'fairlead top --once | grep -qw plain'
   refuses flh3 'fairlead drain node flh1' "only itself"
   refuses flh3 'fairlead drain node flh3' "no other ready endpoint"
