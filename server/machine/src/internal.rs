@@ -14,6 +14,8 @@ pub const OWN_DRAIN_VERSION: u32 = crate::version::OWN_DRAIN_VERSION;
 /// The annotation of a Node that has begun its drain itself, and may therefore end it. A user who removes it takes the
 /// drain over.
 pub const DRAINED_BY_ITSELF: &str = "node.fairlead.io/drained-by-itself";
+/// The annotation of a drained Node that says when the drain began, in RFC 3339 format.
+pub const DRAINED_SINCE: &str = "node.fairlead.io/drained-since";
 
 /// Returns the Services that select `pod`.
 #[must_use]

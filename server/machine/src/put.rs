@@ -7,7 +7,7 @@
 use crate::balancer::{moves, pools, status};
 use crate::delete::check_endpoints_writable;
 use crate::delete::{self, Removable};
-use crate::internal::DRAINED_BY_ITSELF;
+use crate::internal::{DRAINED_BY_ITSELF, DRAINED_SINCE};
 use crate::outcome::CommandResult;
 use crate::quota;
 use crate::transaction::Transaction;
@@ -92,7 +92,7 @@ fn create(txn: &mut Transaction<'_>, by: &str, key: &Key, mut object: Object) ->
         Some(object::Kind::Node(new)) => {
             new.host_report.clear();
             drain_with_cordon(txn, new, &Node::default());
-            record_who_drains(txn, by, new, &Node::default());
+            record_drain(txn, by, new, &Node::default());
         }
         Some(object::Kind::Pod(_) | object::Kind::Event(_)) | None => {}
         Some(_) => record::reset_status(&mut object),
@@ -128,7 +128,7 @@ fn update(
             new.status.clone_from(&old.status);
             new.host_report.clone_from(&old.host_report);
             drain_with_cordon(txn, new, old);
-            record_who_drains(txn, by, new, old);
+            record_drain(txn, by, new, old);
         }
         (Some(object::Kind::Pod(new)), Some(object::Kind::Pod(old))) => new.status.clone_from(&old.status),
         (Some(object::Kind::Service(new)), Some(object::Kind::Service(old))) => {
@@ -224,13 +224,24 @@ fn drain_with_cordon(txn: &Transaction<'_>, new: &mut Node, old: &Node) {
     }
 }
 
-/// Marks a drain that the node begins itself. The mark ends with that drain, so it never covers a user's later one.
-fn record_who_drains(txn: &Transaction<'_>, by: &str, new: &mut Node, old: &Node) {
-    let [was_drained, is_drained] = [old, new].map(crate::derive::is_draining);
-    if txn.state.machine_version() < OWN_DRAIN_VERSION || (was_drained && is_drained) {
+/// Records when a drain begins, and whether the node begins it itself. Both end with that drain, so they never cover a
+/// later one.
+fn record_drain(txn: &Transaction<'_>, by: &str, new: &mut Node, old: &Node) {
+    if txn.state.machine_version() < OWN_DRAIN_VERSION {
         return;
     }
+    let [was_drained, is_drained] = [old, new].map(crate::derive::is_draining);
+    let since = match (was_drained, is_drained) {
+        (_, false) => None,
+        (false, true) => Some(txn.now()),
+        (true, true) => old.metadata.as_ref().and_then(|metadata| metadata.annotations.get(DRAINED_SINCE).cloned()),
+    };
     let metadata = new.metadata.get_or_insert_default();
+    metadata.annotations.remove(DRAINED_SINCE);
+    metadata.annotations.extend(since.map(|time| (DRAINED_SINCE.to_owned(), time)));
+    if was_drained && is_drained {
+        return;
+    }
     if is_drained && by.strip_prefix("node:") == Some(metadata.name.as_str()) {
         metadata.annotations.insert(DRAINED_BY_ITSELF.to_owned(), "true".to_owned());
     } else {

@@ -85,7 +85,7 @@ const OLDER_FLOWS_VERSION: u32 = 22;
 /// The machine version from which users' certificates are recorded, and a user can be deleted.
 pub(crate) const USERS_VERSION: u32 = 22;
 
-/// The machine version from which a Node records that it has drained itself.
+/// The machine version from which a Node records since when it is drained, and whether it has drained itself.
 pub(crate) const OWN_DRAIN_VERSION: u32 = 22;
 
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising

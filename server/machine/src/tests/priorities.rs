@@ -187,6 +187,11 @@ fn only_a_drain_that_the_node_has_begun_is_marked_as_its_own() {
     };
     assert!(cordon_as(&mut world, "node:a", true));
     assert!(!cordon_as(&mut world, "user:a", false));
+    let since = |world: &World| world.node("a").metadata.unwrap().annotations.remove(crate::internal::DRAINED_SINCE);
+    assert_eq!(since(&world), None);
     assert!(!cordon_as(&mut world, "user:a", true));
+    let began = since(&world);
+    assert!(began.is_some());
     assert!(!cordon_as(&mut world, "node:a", true), "the user's drain stays the user's");
+    assert_eq!(since(&world), began);
 }
