@@ -29,6 +29,8 @@ pub use crate::compat::api::cluster::*;
 
 /// Timeout for a request to another member, besides the time that it may wait for its nodes.
 const MEMBER_TIMEOUT: Duration = Duration::from_secs(1);
+/// How long a query to the nodes waits for a member that has no node, such as one whose host is off.
+const IDLE_MEMBER_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum duration of a `WaitProgrammed` call.
 const MAX_WAIT: Duration = Duration::from_secs(3_600);
 /// How often `WaitProgrammed` polls node progress, which may be tracked on another server.
@@ -76,7 +78,11 @@ impl ClusterService {
                     let mut peer = self.consensus.peer_client(member.id).await.ok()?;
                     peer.dataplane(request).await.ok().map(|response| response.into_inner().nodes)
                 };
-                tokio::time::timeout(timeout, call).await.ok().flatten()
+                tokio::select! {
+                    biased;
+                    nodes = tokio::time::timeout(timeout, call) => nodes.ok().flatten(),
+                    () = self.wait_until_idle(&member.name) => None,
+                }
             }
         });
         let local = cluster::local_dataplane(&self.sessions, &request);
@@ -89,6 +95,17 @@ impl ClusterService {
             return Err(Status::not_found(self.missing_node_message(&request.node)));
         }
         Ok(Response::new(DataplaneResponse { nodes }))
+    }
+
+    /// Returns after [`IDLE_MEMBER_TIMEOUT`] if the leader knows that no live node is connected to `member`, and
+    /// otherwise never.
+    async fn wait_until_idle(&self, member: &str) {
+        tokio::time::sleep(IDLE_MEMBER_TIMEOUT + self.consensus.round_trip()).await;
+        let overview = self.nodes.overview().await;
+        let has_nodes = overview.nodes.iter().any(|node| node.live && node.server == member);
+        if has_nodes || !overview.known {
+            std::future::pending::<()>().await;
+        }
     }
 
     /// Restricts a query to the name of an existing Service, so that callers cannot make nodes resolve other names.
