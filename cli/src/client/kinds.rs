@@ -19,7 +19,6 @@ pub struct Resource {
 #[cfg(test)]
 /// The Namespace resource type.
 pub static NAMESPACES: Resource = Resource { kind: Kind::Namespace };
-#[cfg(test)]
 /// The Node resource type.
 pub static NODES: Resource = Resource { kind: Kind::Node };
 /// The Pod resource type.
@@ -40,6 +39,11 @@ pub static ALL: LazyLock<[Resource; Kind::ALL.len()]> = LazyLock::new(|| {
     resources
 });
 
+/// Returns true for `host` and `hosts`, which stand for nodes wherever a kind is expected.
+pub fn is_host_word(word: &str) -> bool {
+    word.eq_ignore_ascii_case("host") || word.eq_ignore_ascii_case("hosts")
+}
+
 impl Deref for Resource {
     type Target = KindInfo;
 
@@ -54,6 +58,9 @@ impl Resource {
     /// # Errors
     /// Returns kubectl's message for an unknown name.
     pub fn parse(name: &str) -> Result<&'static Self, Failure> {
+        if is_host_word(name) {
+            return Ok(&NODES);
+        }
         let lower = name.to_lowercase();
         let found = ALL.iter().find(|resource| {
             let bare = match resource.group {
@@ -142,6 +149,8 @@ mod tests {
             ("ep", "endpoints"),
             ("ev", "events"),
             ("no", "nodes"),
+            ("host", "nodes"),
+            ("Hosts", "nodes"),
             ("ns", "namespaces"),
         ] {
             assert_eq!(Resource::parse(name).unwrap().plural, expect, "{name}");

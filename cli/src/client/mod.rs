@@ -88,14 +88,18 @@ pub enum Verb {
     Get(Box<get::GetArgs>),
     /// Show details of objects
     Describe(Box<describe::DescribeArgs>),
-    /// Delete objects
+    /// Delete objects, or remove a host that is gone for good
     Delete(Box<delete::DeleteArgs>),
     /// Wait until objects meet a condition
     Wait(Box<wait::WaitArgs>),
     /// Restart or deploy a unit, container or Compose project on this host without losing requests
     Restart(verbs::restart::RestartArgs),
-    /// Take pods or nodes out of service without dropping connections
+    /// Take hosts or pods out of service without dropping connections
     Drain(drain::DrainArgs),
+    /// Send no new connections to hosts; unlike after a drain, open ones have no time limit
+    Cordon(drain::cordon::CordonArgs),
+    /// Return drained or cordoned hosts to service, and wait until their pods are in use
+    Uncordon(drain::cordon::UncordonArgs),
     /// Move a Service's LoadBalancer address to its preferred node, or to another one
     Move(move_address::MoveArgs),
     /// Create a Service for a port or systemd unit of this host, or for a Deployment, StatefulSet, DaemonSet, pod or another Service
@@ -129,7 +133,7 @@ pub enum Verb {
     Dataplane(dataplane::DataplaneVerb),
     /// Trace a packet through a node's rules
     Trace(verbs::trace::TraceArgs),
-    /// Diagnose a Service and suggest the next step; exits with 1 if a problem is found
+    /// Diagnose a Service or a host, and suggest the next step; exits with 1 if a problem is found
     Why(verbs::why::WhyArgs),
     /// Check the cluster, or this host with --pre; exits with 1 if a check fails and 2 if the checks cannot run
     Check(verbs::check::CheckArgs),
@@ -301,6 +305,8 @@ async fn dispatch(global: &GlobalOptions, verb: Verb, command_tree: fn() -> Comm
         Verb::Wait(args) => Progress::during("waiting for the condition", wait::run(global, &args)).await,
         Verb::Restart(args) => verbs::restart::run(&args).await.map_err(installation::command_failure),
         Verb::Drain(args) => Progress::during("draining", drain::run(global, &args)).await,
+        Verb::Cordon(args) => Progress::during("cordoning", drain::cordon::cordon(global, &args)).await,
+        Verb::Uncordon(args) => drain::cordon::uncordon(global, &args).await,
         Verb::Move(args) => move_address::run(global, &args).await,
         Verb::Expose(args) => expose::run(global, &args).await,
         Verb::Label(args) => label::run(global, &args, label::LABELS).await,

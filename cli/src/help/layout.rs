@@ -14,7 +14,10 @@ const GROUPS: [(&str, &[&str]); 7] = [
     ),
     (
         "Advanced commands",
-        &["drain", "move", "wait", "label", "annotate", "patch", "replace", "diff", "history", "rollback"],
+        &[
+            "drain", "cordon", "uncordon", "move", "wait", "label", "annotate", "patch", "replace", "diff", "history",
+            "rollback",
+        ],
     ),
     ("Cluster management commands", &["member", "snapshot", "operator", "token", "cert", "user", "auth"]),
     ("Daemon commands", &["server", "agent", "dev"]),

@@ -9,12 +9,13 @@
 
 mod caller;
 mod connections;
+pub mod cordon;
 mod traffic;
 mod undo;
 
 use crate::client::failure::Failure;
 use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
-use crate::client::kinds::{ENDPOINTS, PODS, SERVICES};
+use crate::client::kinds::{ENDPOINTS, NODES, PODS, Resource, SERVICES};
 use crate::client::output::print;
 use crate::client::targets::{self, Targets};
 use crate::client::{Session, programmed};
@@ -38,8 +39,8 @@ const MAX_ATTEMPTS: u32 = 8;
 /// Flags of `drain`.
 #[derive(Args, Debug)]
 pub struct DrainArgs {
-    /// Pods or nodes to drain: pod NAME…, node NAME…, pod/NAME or node/NAME
-    #[arg(value_name = "KIND NAME", required = true)]
+    /// What to drain: the names of hosts, or pod NAME…, node NAME…, pod/NAME or node/NAME
+    #[arg(value_name = "[KIND] NAME", required = true)]
     targets: Vec<String>,
     /// How long open connections may continue before the pods are deleted, such as 30s or 5m; less than 1s counts as 1s
     #[arg(long, default_value = "30s", value_parser = duration::parse)]
@@ -67,7 +68,7 @@ pub struct DrainArgs {
 /// # Errors
 /// Returns every failure that occurred. After an error, new connections may still reach the pods.
 pub async fn run(global: &GlobalOptions, args: &DrainArgs) -> Result<(), Failure> {
-    let targets = Targets::parse(&args.targets)?;
+    let targets = parse_targets(&args.targets)?;
     let (mut pods, mut nodes) = (Vec::new(), Vec::new());
     if targets.named.is_empty() {
         return Err(targets::no_resources_failure());
@@ -90,15 +91,15 @@ pub async fn run(global: &GlobalOptions, args: &DrainArgs) -> Result<(), Failure
         ));
     }
     let caller = &Caller::new(global, &nodes)?;
-    let drain = Drain { caller, session: caller.session(), grace: args.grace };
+    let drain = Drain { caller, session: caller.session(), grace: Some(args.grace) };
     if args.undo {
-        return undo::run(&drain, &nodes, args).await;
+        return undo::run(&drain, &nodes, undo::Wait { timeout: args.timeout, for_pods: !args.no_wait }).await;
     }
     let leaving = drain.find_pods(&pods, &nodes).await?;
     if !args.force {
         drain.require_other_endpoints(&leaving).await?;
     }
-    let grace_end = Instant::now() + Duration::from_secs(drain.grace_seconds().into());
+    let grace_end = Instant::now() + Duration::from_secs(grace_seconds(args.grace).into());
     let drained = drain.run(&pods, &nodes, args.timeout).await?;
     if args.wait_for_connections {
         connections::wait(caller, &drained, grace_end).await?;
@@ -106,10 +107,30 @@ pub async fn run(global: &GlobalOptions, args: &DrainArgs) -> Result<(), Failure
     Ok(())
 }
 
+/// Like [`Targets::parse`], but names without a kind are those of nodes.
+fn parse_targets(arguments: &[String]) -> Result<Targets, Failure> {
+    let starts_with_kind = match arguments {
+        // A host may have the name of a kind that cannot be drained, such as `pool`.
+        [only] => Resource::parse(only).is_ok_and(|resource| matches!(resource.kind, Kind::Node | Kind::Pod)),
+        [first, ..] => Resource::parse(first).is_ok(),
+        [] => false,
+    };
+    if starts_with_kind || arguments.iter().any(|word| word.contains(['/', ','])) {
+        return Targets::parse(arguments);
+    }
+    Targets::parse(&[&[NODES.singular.to_owned()], arguments].concat())
+}
+
+/// A grace period of 0 would delete a pod immediately and cut its connections.
+fn grace_seconds(grace: Duration) -> u32 {
+    u32::try_from(grace.as_secs_f64().ceil() as u64).unwrap_or(u32::MAX).max(1)
+}
+
 struct Drain<'a> {
     caller: &'a Caller,
     session: &'a Session,
-    grace: Duration,
+    /// The time after which the pods are deleted. `None` for a cordon, which keeps them.
+    grace: Option<Duration>,
 }
 
 impl Drain<'_> {
@@ -121,10 +142,22 @@ impl Drain<'_> {
             leaving.insert((self.session.namespace.clone(), name.to_owned()));
         }
         for &name in nodes {
-            self.caller.get_object(&Key::new(Kind::Node, "", name)).await?;
+            self.require_node(name).await?;
             leaving.extend(self.pods_on_node(name).await?);
         }
         Ok(leaving)
+    }
+
+    /// Fails if there is no such node. The name may be a pod's or a Service's, because the kind can be left out.
+    async fn require_node(&self, name: &str) -> Result<(), Failure> {
+        match self.caller.get_object(&Key::new(Kind::Node, "", name)).await {
+            Err(failure) if failure.is_not_found() => {
+                let hint =
+                    "hint: `fairlead get hosts` lists the hosts; a pod is drained with `fairlead drain pod NAME`";
+                Err(Failure::Multiple(vec![failure, Failure::Plain(hint.to_owned())]))
+            }
+            result => result.map(drop),
+        }
     }
 
     /// Fails if the clients of a Service would have no endpoint left.
@@ -176,7 +209,11 @@ impl Drain<'_> {
         }
         let mut drained = BTreeSet::new();
         for pod in to_drain {
-            match self.terminate_pod(&pod).await {
+            let Some(grace) = self.grace else {
+                drained.insert(pod);
+                continue;
+            };
+            match self.terminate_pod(&pod, grace).await {
                 Ok(write_revision) => {
                     revision = revision.max(write_revision);
                     drained.insert(pod);
@@ -215,11 +252,6 @@ impl Drain<'_> {
         Ok(drained)
     }
 
-    /// A grace period of 0 would delete a pod immediately and cut its connections.
-    fn grace_seconds(&self) -> u32 {
-        u32::try_from(self.grace.as_secs_f64().ceil() as u64).unwrap_or(u32::MAX).max(1)
-    }
-
     /// Marks a node as drained, and records the pods that have to return. Returns the revision of the change.
     async fn mark_node(&self, name: &str) -> Result<u64, Failure> {
         let pods = self.stored_pods_on(name).await?;
@@ -228,7 +260,8 @@ impl Drain<'_> {
             undo::record_pods(node, pods.iter().filter(|pod| !undo::is_terminating(pod)));
         };
         let (_, revision) = self.update_node(name, mark).await?;
-        print(&format!("node/{name} draining\n"))?;
+        let state = if self.grace.is_some() { "draining" } else { "cordoned" };
+        print(&format!("node/{name} {state}\n"))?;
         Ok(revision)
     }
 
@@ -263,8 +296,8 @@ impl Drain<'_> {
     }
 
     /// Marks a pod for deletion. Returns the revision at which the change is in effect.
-    async fn terminate_pod(&self, pod: &PodName) -> Result<u64, Failure> {
-        let ((namespace, name), seconds) = (pod, i64::from(self.grace_seconds()));
+    async fn terminate_pod(&self, pod: &PodName, grace: Duration) -> Result<u64, Failure> {
+        let ((namespace, name), seconds) = (pod, i64::from(grace_seconds(grace)));
         let (effect, revision) = self.caller.delete_pod(pod, "", seconds).await?;
         print(&match effect {
             WriteEffect::Unchanged if matches!(self.caller, Caller::Node(_)) => {
@@ -348,6 +381,27 @@ fn set_drain_mark(object: &mut Object, drained: bool) {
 mod tests {
     use super::*;
     use fairlead_proto::v1::{Node, ObjectMeta};
+
+    #[test]
+    fn names_without_a_kind_are_nodes() {
+        for (line, expected) in [
+            ("host1", "node/host1"),
+            ("host1 host2", "node/host1 node/host2"),
+            ("pool", "node/pool"),
+            ("host host1", "node/host1"),
+            ("node node", "node/node"),
+            ("pod web-1", "pod/web-1"),
+            ("host/a pod/b", "node/a pod/b"),
+            ("service web", "service/web"),
+            ("node", ""),
+        ] {
+            let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
+            let named = parse_targets(&words).unwrap().named;
+            let paths: Vec<String> = named.iter().map(|(kind, name)| format!("{}/{name}", kind.singular)).collect();
+            assert_eq!(paths.join(" "), expected, "{line}");
+        }
+        assert!(parse_targets(&[String::new()]).unwrap_err().text().contains("may not be empty"));
+    }
 
     #[test]
     fn sets_and_clears_drain_mark() {

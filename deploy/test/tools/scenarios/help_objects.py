@@ -174,8 +174,10 @@ def removals(site: Site) -> None:
     )
     # Only workloads return after a drain.
     add_workload(site, site.n2)
-    site.example("fairlead drain node node2", f"! {serves}")
-    site.example("fairlead drain node node2 --undo", serves)
+    site.example("fairlead drain node2", f"! {serves}")
+    site.example("fairlead drain node2 --undo", serves)
+    site.example("fairlead cordon node2", f"! {serves}")
+    site.example("fairlead uncordon node2", serves)
 
 
 def add_workload(site: Site, machine: Machine) -> None:

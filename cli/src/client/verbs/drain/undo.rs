@@ -1,4 +1,4 @@
-//! `drain --undo`: returns nodes to service, with the pods of their workloads.
+//! `uncordon` and `drain --undo`: return nodes to service, with the pods of their workloads.
 //!
 //! A pod that is marked for deletion cannot be restored. It is deleted instead, and its agent creates it again. The
 //! servers see from the node's record of drained pods that its connections are to be kept meanwhile.
@@ -6,7 +6,7 @@
 //! Invariant: a node is reported as back in service only when the recorded pods are ready, and every live node has
 //! programmed that. The record lasts until then, so a command that is repeated waits for the same pods.
 
-use super::{Drain, DrainArgs, set_drain_mark};
+use super::{Drain, set_drain_mark};
 use crate::client::failure::Failure;
 use crate::client::output::print;
 use crate::client::programmed;
@@ -25,16 +25,27 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The reason of a pod that its own agent reports as not ready.
 const FAILS_PROBES: &str = "ContainersNotReady";
 
+/// What the end of a drain waits for.
+#[derive(Clone, Copy)]
+pub(super) struct Wait {
+    pub timeout: Duration,
+    /// If false, only the nodes' rules are awaited.
+    pub for_pods: bool,
+}
+
 /// Ends the drain of `nodes`. One whose pods do not return does not keep the others from it.
-pub(super) async fn run(drain: &Drain<'_>, nodes: &[&str], args: &DrainArgs) -> Result<(), Failure> {
+pub(super) async fn run(drain: &Drain<'_>, nodes: &[&str], wait: Wait) -> Result<(), Failure> {
+    for node in nodes {
+        drain.require_node(node).await?;
+    }
     let mut returning = Vec::new();
     for node in nodes {
         returning.push(ReturningNode::begin(drain, node).await?);
     }
-    let deadline = Instant::now() + args.timeout;
+    let deadline = Instant::now() + wait.timeout;
     let mut failures = Vec::new();
     for node in returning {
-        failures.extend(node.finish(args, deadline).await.err());
+        failures.extend(node.finish(wait, deadline).await.err());
     }
     Failure::combine(failures)
 }
@@ -70,7 +81,7 @@ impl<'a> ReturningNode<'a> {
         };
         let terminating = || pods.iter().flatten().filter(|pod| is_terminating(pod));
         let clear_mark = |node: &mut Object| {
-            // A cordon or an older release has recorded nothing.
+            // kubectl's cordon or an older release has recorded nothing.
             if node.metadata().annotations.contains_key(DRAIN) {
                 record_pods(node, terminating());
             }
@@ -112,13 +123,13 @@ impl<'a> ReturningNode<'a> {
     }
 
     /// Waits for the pods and for the nodes' rules, and removes the record.
-    async fn finish(self, args: &DrainArgs, deadline: Instant) -> Result<(), Failure> {
+    async fn finish(self, wait: Wait, deadline: Instant) -> Result<(), Failure> {
         let session = self.drain.session;
-        if args.no_wait {
-            // A node that learned of the deletions only after the record is gone would cut the pods' connections.
-            programmed::wait(session, self.revision, args.timeout).await?;
-        } else {
+        if wait.for_pods {
             self.wait_for_pods(deadline).await?;
+        } else {
+            // A node that learned of the deletions only after the record is gone would cut the pods' connections.
+            programmed::wait(session, self.revision, wait.timeout).await?;
         }
         let remove_record = |node: &mut Object| {
             // Another drain may have begun, whose record this is.
@@ -128,8 +139,8 @@ impl<'a> ReturningNode<'a> {
         };
         // This revision is no older than the one at which the pods were ready.
         let (_, revision) = self.drain.update_node(self.name, remove_record).await?;
-        programmed::wait(session, revision, args.timeout).await?;
-        for pod in self.awaited.iter().filter(|_| !args.no_wait) {
+        programmed::wait(session, revision, wait.timeout).await?;
+        for pod in self.awaited.iter().filter(|_| wait.for_pods) {
             print(&format!("pod/{} ready in {} namespace\n", pod.name, pod.namespace))?;
         }
         print(&format!("node/{} back in service\n", self.name))
