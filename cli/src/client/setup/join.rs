@@ -351,7 +351,7 @@ pub(super) async fn test_member_ports(cluster: &ClusterDescription) -> anyhow::R
     let causes: Vec<String> = results.into_iter().filter_map(Result::err).collect();
     anyhow::ensure!(causes.is_empty(), "a server is not reachable, so nothing was changed\n  {}", causes.join("\n  "));
     for member in cluster.members.iter().filter(|member| !member.reachable) {
-        eprintln!("warning: server {0} is down; if it is gone for good, run `fairlead member remove {0}`", member.name);
+        eprintln!("warning: server {0} is down; if it is gone for good, run `fairlead delete host {0}`", member.name);
     }
     Ok(())
 }

@@ -85,9 +85,7 @@ async fn leave(mut record: Record, installed: &Installed, steps: Steps, force: b
     let excuse = |result: anyhow::Result<()>| match result {
         Err(error) if force => {
             eprintln!("warning: {error:#}");
-            eprintln!(
-                "warning: if the cluster lives on, remove this host there with `fairlead member remove` and `delete node`"
-            );
+            eprintln!("warning: if the cluster lives on, remove this host there with `fairlead delete host NAME`");
             Ok(())
         }
         result => result.map_err(|error| anyhow::anyhow!("{error:#}\nTo leave anyway, pass --force.")),

@@ -60,7 +60,7 @@ fn may_remove_member(cluster: &ClusterDescription, is_own: fn(IpAddr) -> bool) -
     anyhow::ensure!(
         !own.voter || down.len() * 2 < others.len(),
         "without {name} the cluster would lose its quorum, because these servers are down: {}; start them, or remove \
-         them with `fairlead member remove`",
+         them with `fairlead delete host NAME`",
         down.join(", ")
     );
     Ok(true)

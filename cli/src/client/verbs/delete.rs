@@ -1,5 +1,8 @@
 //! The `delete` command: deletes objects by name, manifest, selector or kind. By default it waits until they are gone.
 
+mod host;
+mod remains;
+
 use super::watch::{Watch, wait_until};
 use super::{DryRun, wait};
 use crate::client::Session;
@@ -15,14 +18,15 @@ use crate::options::{GlobalOptions, duration};
 use clap::{ArgAction, Args};
 use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
-use fairlead_proto::v1::{DeleteRequest, WriteEffect, WriteOptions};
+use fairlead_proto::v1::{DeleteRequest, Kind, Object, WriteEffect, WriteOptions};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Flags of `delete`.
 #[derive(Args, Debug)]
 pub struct DeleteArgs {
-    /// Objects to delete: KIND[,KIND] NAME…, KIND/NAME…, or KIND with --all or -l
+    /// Objects to delete: KIND[,KIND] NAME…, KIND/NAME…, or KIND with --all or -l. `host NAME…` removes the
+    /// servers, nodes and pods of hosts that are gone
     #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are part of the help")]
     #[arg(value_name = "KIND [NAME]")]
     targets: Vec<String>,
@@ -58,7 +62,7 @@ pub struct DeleteArgs {
     /// Same as --grace-period=1
     #[arg(long)]
     now: bool,
-    /// Delete immediately, without a grace period
+    /// Delete immediately, without a grace period; remove a host even if something still responds at its address
     #[arg(long)]
     force: bool,
     /// Show what would be deleted, without deleting it; --dry-run alone means client
@@ -76,6 +80,9 @@ pub struct DeleteArgs {
 /// gone before the timeout.
 pub async fn run(global: &GlobalOptions, args: &DeleteArgs) -> Result<(), Failure> {
     let targets = Targets::parse(&args.targets)?;
+    if host::is_requested(&args.targets) {
+        return host::run(global, args, &targets).await;
+    }
     args.validate(&targets)?;
     if !targets.types.is_empty() {
         let (labels, fields) = (args.selector.as_deref(), args.field_selector.as_deref());
@@ -98,15 +105,22 @@ pub async fn run(global: &GlobalOptions, args: &DeleteArgs) -> Result<(), Failur
     }
     let mut failures = selected.failures;
     let mut terminating = Vec::new();
+    let mut deleted_nodes = Vec::new();
     let progress = Progress::start("deleting");
     for (index, object) in selected.objects.iter().enumerate() {
         progress.set(format!("deleting object {} of {}", index + 1, selected.objects.len()));
         match delete_object(&session, args, object, grace).await {
-            Ok(uid) => terminating.extend(uid.map(|uid| (object, uid))),
+            Ok(uid) => {
+                terminating.extend(uid.map(|uid| (object, uid)));
+                if object.resource.kind == Kind::Node && args.dry_run == DryRun::None {
+                    deleted_nodes.push(str_at(&object.value, "/metadata/name"));
+                }
+            }
             Err(failure) if failure.is_not_found() && (has_selector || args.ignore_not_found) => {}
             Err(failure) => failures.push(failure),
         }
     }
+    remains::warn_of_members(&session, &deleted_nodes).await;
     if args.wait && args.dry_run == DryRun::None {
         let deadline =
             Instant::now() + if args.timeout.is_zero() { Duration::from_secs(7 * 86_400) } else { args.timeout };
@@ -128,6 +142,7 @@ async fn delete_object(
     grace: Option<i64>,
 ) -> Result<Option<String>, Failure> {
     let mut terminating_uid = None;
+    let mut deleted = None;
     if args.dry_run != DryRun::Client {
         let resource = target.resource.must_be_stored()?;
         let key = Key::new(
@@ -147,8 +162,12 @@ async fn delete_object(
             let uid = response.object.as_ref().map(|object| object.metadata().uid.clone());
             terminating_uid = Some(uid.unwrap_or_else(|| str_at(&target.value, "/metadata/uid").to_owned()));
         }
+        deleted = response.object.filter(|_| args.dry_run == DryRun::None);
     }
     print(&deleted_message(target, args, grace))?;
+    if let Some(service) = deleted.as_ref().and_then(Object::as_service) {
+        remains::warn_of_exposures(session, service).await;
+    }
     Ok(terminating_uid)
 }
 

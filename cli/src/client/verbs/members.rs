@@ -200,7 +200,7 @@ pub async fn operator(global: &GlobalOptions, verb: OperatorVerb) -> Result<(), 
             }
             print(&format!(
                 "{name} is the only member now, with revision {revision} plus {unapplied} entries from its \
-                     log; the revision jumps ahead, and watchers and nodes read the state again\nstart it as before, then run `fairlead member remove NAME` for each lost member: \
+                     log; the revision jumps ahead, and watchers and nodes read the state again\nstart it as before, then run `fairlead delete host NAME` for each lost member: \
                      {lost}\nadd new servers with --join\n"
             ))
         }

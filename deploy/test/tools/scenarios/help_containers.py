@@ -51,7 +51,9 @@ def containers(site: Site) -> None:
     site.example("sudo fairlead network create podman --open-firewall", has_network, on=site.n2)
     site.example("sudo fairlead network delete", "! docker network inspect fairlead", on=site.n1)
     site.n4.stop(agents["n4"])
-    site.shell("fairlead delete node n4")
+    site.n4.run("ip", "address", "flush", "scope", "global")
+    site.shell("until fairlead describe host n4 | grep HostUnreachable; do sleep 1; done")
+    site.example("fairlead delete host n4", "! fairlead get hosts | grep -w n4")
     site.example("fairlead network release n4", "! fairlead network status | grep -w n4")
     # Not every kernel has WireGuard. The host profiles send packets through it in one that does.
     site.example(
