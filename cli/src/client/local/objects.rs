@@ -102,7 +102,8 @@ fn metadata(item: &ServiceItem) -> ObjectMeta {
     ObjectMeta { namespace: item.namespace.clone(), name: item.name.clone(), ..ObjectMeta::default() }
 }
 
-pub(super) fn service(item: &ServiceItem) -> Service {
+/// Returns the Service that a node knows as `item`.
+pub fn service(item: &ServiceItem) -> Service {
     let spec = ServiceSpec {
         r#type: item.r#type.clone(),
         ports: item.ports.clone(),

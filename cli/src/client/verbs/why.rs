@@ -1,5 +1,9 @@
 //! The `why` command: collects the state of a Service and the nodes, and explains why the Service does not work.
 
+mod host;
+mod query;
+mod subject;
+
 use crate::client::Session;
 use crate::client::diagnosis::check::addresses::{PROBING_POLL_INTERVAL, PROBING_TIMEOUT, is_probing};
 use crate::client::diagnosis::check::node_facts::{PROGRAMMED_TIMEOUT, judge_exposure, test_paths};
@@ -28,6 +32,7 @@ use serde_json::{Value, json};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
+use subject::Subject;
 use tokio::time::{Instant, sleep};
 
 /// How long the first read may take before a lost quorum counts as its cause. An election takes less.
@@ -36,8 +41,10 @@ const QUORUM_TIMEOUT: Duration = Duration::from_secs(3);
 /// Flags of `why`.
 #[derive(Args, Debug)]
 pub struct WhyArgs {
-    /// Service to diagnose, as NAME or NAMESPACE/NAME
-    service: String,
+    /// A Service as NAME, NAMESPACE/NAME, NAME:PORT, DNS name, address or URL, or a host as its name or address. Put
+    /// `service` or `host` first if both have the name
+    #[arg(value_name = "[KIND] NAME", required = true, num_args = 1..=2)]
+    subject: Vec<String>,
     /// Also say which NetworkPolicies and firewall rules allow or deny this client: a pod as NAMESPACE/NAME, a node name or an IP address
     #[arg(long, value_name = "CLIENT")]
     from: Option<String>,
@@ -51,18 +58,19 @@ pub struct WhyArgs {
 /// # Errors
 /// Fails if no server responds. Returns [`Failure::Silent`] if the diagnosis finds a problem.
 pub async fn run(global: &GlobalOptions, args: &WhyArgs) -> Result<(), Failure> {
-    let path = args.service.trim_start_matches("service/").trim_start_matches("svc/");
-    let named = |default: &str| {
-        let (namespace, name) = path.split_once('/').unwrap_or((default, path));
-        ServiceFacts { namespace: namespace.to_owned(), name: name.to_owned(), ..ServiceFacts::default() }
+    let (named, port) = match subject::find(global, &args.subject).await? {
+        Subject::Host(name) => return host::run(global, args, &name).await,
+        Subject::Service { namespace, name, port } => {
+            (ServiceFacts { namespace, name, ..ServiceFacts::default() }, port)
+        }
     };
-    let (facts, diagnosis) = if let Some(node) = LocalNode::open(global).filter(|_| args.from.is_none()) {
-        let mut facts = named(&node.namespace);
+    let (facts, mut diagnosis) = if let Some(node) = LocalNode::open(global).filter(|_| args.from.is_none()) {
+        let mut facts = named;
         let diagnosis = local::why::diagnose(&node, &mut facts).await;
         (facts, diagnosis)
     } else {
         let session = global.session()?;
-        let (facts, mut diagnosis) = diagnose(&session, named(&session.namespace)).await?;
+        let (facts, mut diagnosis) = diagnose(&session, named).await?;
         if let Some(finding) = examine_firewalls(&session, &facts, args.from.as_deref()).await {
             if finding.level == Level::Wrong && !any_wrong(diagnosis.findings.iter()) {
                 diagnosis.next_command.clone_from(&finding.hint);
@@ -72,6 +80,7 @@ pub async fn run(global: &GlobalOptions, args: &WhyArgs) -> Result<(), Failure> 
         examine_policies(&session, &facts, args.from.as_deref(), &mut diagnosis).await?;
         (facts, diagnosis)
     };
+    subject::check_port(&facts, port, &mut diagnosis);
     print(&args.output.render_with(|| render_text(&facts, &diagnosis), || to_json(&facts, &diagnosis))?)?;
     if any_wrong(diagnosis.findings.iter()) { Err(Failure::Silent) } else { Ok(()) }
 }
