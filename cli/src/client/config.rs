@@ -21,6 +21,13 @@ use std::path::Path;
 /// Server address used when none is configured.
 const DEFAULT_SERVER: &str = "127.0.0.1:7400";
 
+/// The error of a command on a host where nothing has been set up.
+const NO_CLUSTER: &str = "no cluster is set up on this host
+  To create one:        sudo fairlead init
+  To join one:          sudo fairlead join TOKEN
+  To manage one:        fairlead config import FILE, or pass --config FILE
+  To try Fairlead out:  fairlead dev run";
+
 /// The client configuration: the subset of kubeconfig that the CLI reads.
 #[derive(Clone, Debug, Default, Deserialize)]
 #[serde(rename_all = "kebab-case", default)]
@@ -230,21 +237,30 @@ pub fn resolve(overrides: &Overrides<'_>, file: Option<&ClientConfig>) -> Result
         None => None,
     };
     if !insecure && auth.is_none() {
-        let advice = if std::path::Path::new("/var/lib/fairlead/agent").exists() {
-            "This host is a node, where root can use `status`, `check` and `why`; run other commands as root on a server"
-        } else {
-            "To create a cluster, run `fairlead init`; to try Fairlead without one, start `fairlead dev` first"
-        };
-        return Err(Failure::local(format!(
-            "no client configuration with a CA certificate found for {}; pass --config FILE or set \
-                 FAIRLEAD_CONFIG (the first server writes admin.yaml to its data directory), or pass --insecure \
-                 to connect without TLS. {advice}",
-            servers.join(",")
-        )));
+        let is_server_named = cluster.is_some() || !overrides.servers.is_empty();
+        return Err(Failure::local(describe_missing_credentials(is_server_named.then_some(servers.as_slice()))));
     }
     let (credentials, token) = auth.unzip();
     let token = token.flatten();
     Ok(Target { servers, namespace, namespace_given: overrides.namespace.is_some(), credentials, token })
+}
+
+/// Explains why a command has no CA. `servers` are those that the user has named, if any.
+fn describe_missing_credentials(servers: Option<&[String]>) -> String {
+    if let Some(servers) = servers {
+        return format!(
+            "no client configuration with a CA certificate found for {}; import the file that you were given with \
+             `fairlead config import FILE`, or pass --config FILE. For a server without TLS, pass --insecure",
+            servers.join(",")
+        );
+    }
+    let text = if Path::new("/var/lib/fairlead/agent").exists() {
+        "this host is a node, and you have no credentials for its cluster. Run this as root on a server, or import a file \
+         from `fairlead user create` with `fairlead config import FILE`. Here, root can run `status`, `check` and `why`"
+    } else {
+        NO_CLUSTER
+    };
+    text.to_owned()
 }
 
 impl ClientConfig {
@@ -464,6 +480,13 @@ mod tests {
             (target.servers.join(","), target.namespace.as_str(), target.namespace_given),
             ("h9:1,[::1]:2".into(), "x", true)
         );
+    }
+
+    #[test]
+    fn error_without_any_set_up_is_not_about_tls() {
+        let message = resolve(&Overrides::default(), None).unwrap_err().text();
+        assert!(!message.contains("--insecure") && !message.contains("certificate"), "{message}");
+        assert!(message.contains("fairlead config import FILE"), "{message}");
     }
 
     #[test]
