@@ -68,6 +68,8 @@ pub enum ConnectionCause {
     CertificateRejected,
     /// The server does not have the CA of the join token.
     CaMismatch,
+    /// A server accepted the connection, but did not serve the request in time.
+    NotServed,
     #[default]
     Other,
 }
@@ -142,6 +144,17 @@ impl Failure {
         match self {
             Self::Server(problem) => problem.reason == "Unauthorized",
             Self::Connection(error) => error.cause == ConnectionCause::CertificateRejected,
+            _ => false,
+        }
+    }
+
+    /// Returns true if a server accepted a connection, but neither served nor rejected the request.
+    pub fn is_not_served(&self) -> bool {
+        match self {
+            Self::UnknownOutcome(_) => true,
+            Self::Connection(error) => error.cause == ConnectionCause::NotServed,
+            Self::Multiple(failures) => failures.iter().any(Self::is_not_served),
+            Self::NotRun(cause) => cause.is_not_served(),
             _ => false,
         }
     }

@@ -29,6 +29,7 @@ mod plural;
 mod policy;
 mod programmed;
 mod progress;
+mod quorum;
 mod retry;
 mod revisions;
 mod scope;
@@ -271,7 +272,7 @@ pub async fn run(global: GlobalOptions, name: &str, verb: Verb, command_tree: fn
     match result {
         Ok(()) => ExitCode::SUCCESS,
         Err(failure) => {
-            let text = failure.text();
+            let text = quorum::explain(&global, &failure).await;
             if !text.is_empty() {
                 console::write_lines(std::io::stderr(), &text);
             }

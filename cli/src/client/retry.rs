@@ -8,6 +8,7 @@ use crate::client::connect::{CONNECT_TIMEOUT, InterceptedChannel, NO_TIMEOUT, Se
 use crate::client::failure::{self, CONNECT_PREFIX, ConnectionCause, ConnectionError, Failure};
 use crate::client::known_servers::Server;
 use crate::client::member_cache::Membership;
+use crate::client::quorum;
 use fairlead_proto::error_chain::{chain, root_cause};
 use fairlead_proto::tls::SERVER_NAME;
 use fairlead_proto::v1::access_client::AccessClient;
@@ -110,6 +111,8 @@ impl ServerPool {
         let is_configured = |index| index < self.known.configured.len();
         let mut in_flight = FuturesUnordered::new();
         let mut busy_servers = BTreeSet::new();
+        // The last attempt is usually cut short by the deadline, which says nothing about the cause.
+        let mut quorum_error = None;
         for round in 1_usize.. {
             let index = self.current_index.load(Ordering::Relaxed) % self.known.count().max(1);
             if busy_servers.insert(index) {
@@ -130,6 +133,11 @@ impl ServerPool {
                 continue;
             };
             busy_servers.remove(&index);
+            if let Attempt::Retryable(message) | Attempt::OutcomeUnknown(ConnectionError { message, .. }) = &attempt
+                && quorum::is_blamed_in(message)
+            {
+                quorum_error = Some(message.clone());
+            }
             match attempt {
                 Attempt::Success(response) => {
                     self.current_index.store(index, Ordering::Relaxed);
@@ -175,7 +183,10 @@ impl ServerPool {
                 tokio::time::sleep(backoff.min(remaining - MIN_ATTEMPT_TIME)).await;
             }
         }
-        let message = unknown_outcome.and_then(|cause| kind.unknown_outcome_message(&cause));
+        if connected && last_error.cause == ConnectionCause::Other {
+            last_error.cause = ConnectionCause::NotServed;
+        }
+        let message = unknown_outcome.and_then(|cause| kind.unknown_outcome_message(&quorum_error.unwrap_or(cause)));
         Err(message.map_or(Failure::Connection(last_error), Failure::UnknownOutcome))
     }
 
