@@ -72,7 +72,8 @@ fn main() -> ExitCode {
         Err(parse_error) => {
             let arguments: Vec<String> =
                 std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned()).collect();
-            match help::kubectl::advice(&parse_error, &arguments) {
+            let guessed = help::guesses::advice(&parse_error, &arguments);
+            match guessed.or_else(|| help::kubectl::advice(&parse_error, &arguments)) {
                 Some(advice) => console::write_lines(std::io::stderr(), &advice),
                 None => drop(parse_error.print()),
             }

@@ -109,6 +109,9 @@ pub enum Verb {
     Label(Box<label::LabelArgs>),
     /// Add, update or remove annotations on objects
     Annotate(Box<label::LabelArgs>),
+    /// Say on which host the log of a pod or Service is, and how to read it there
+    #[command(hide = true)]
+    Logs(verbs::logs::LogsArgs),
     /// List recent events
     Events(events::EventsArgs),
     /// Show the changes to an object, revision by revision
@@ -312,6 +315,7 @@ async fn dispatch(global: &GlobalOptions, verb: Verb, command_tree: fn() -> Comm
         Verb::Expose(args) => expose::run(global, &args).await,
         Verb::Label(args) => label::run(global, &args, label::LABELS).await,
         Verb::Annotate(args) => label::run(global, &args, label::ANNOTATIONS).await,
+        Verb::Logs(args) => Err(verbs::logs::advise(global, &args).await),
         Verb::Events(args) => events::run(global, &args).await,
         Verb::History(args) => history::run(global, &args).await,
         Verb::Diff(args) => diff::run(global, &args).await,

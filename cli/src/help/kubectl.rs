@@ -24,13 +24,6 @@ pub fn advice(error: &clap::Error, arguments: &[String]) -> Option<String> {
     let Some(ContextValue::String(word)) = error.get(context) else { return None };
     let line = CommandLine::split(arguments);
     let verb = line.verb.as_deref().unwrap_or_default();
-    if verb == word && has_word("unserved", word) {
-        return Some(format!(
-            "error: `fairlead {word}` does not exist, and `kubectl {word}` needs containers or kinds that Fairlead does \
-             not have.\nFor kubectl's other commands, run `fairlead kubeconfig -o kubeconfig.yaml` and pass \
-             `--kubeconfig kubeconfig.yaml` to kubectl."
-        ));
-    }
     let problem = if verb == word && has_word("commands", word) {
         format!("`fairlead {word}` does not exist")
     } else if has_word(verb, word) {
@@ -41,6 +34,11 @@ pub fn advice(error: &clap::Error, arguments: &[String]) -> Option<String> {
         return None;
     };
     Some(format!("error: {problem}. Use kubectl, which works with Fairlead:\n{}", line.to_commands()))
+}
+
+/// Returns the command in `arguments`, which may follow global flags.
+pub(super) fn command_word(arguments: &[String]) -> Option<String> {
+    CommandLine::split(arguments).verb
 }
 
 fn words(section: &str) -> Option<&'static str> {
@@ -134,7 +132,6 @@ mod tests {
             ("fairlead --kubeconfig k get svc", "Fairlead:\n  kubectl --kubeconfig k get svc"),
             ("fairlead get svc --token hidden", "get svc --token=..."),
             ("fairlead create secret generic s --from-literal=a=hidden", "create secret generic s --from-literal=..."),
-            ("fairlead logs web-1", "to kubectl."),
         ] {
             let text = advise(line).unwrap_or_else(|| panic!("{line}"));
             assert!(text.ends_with(expected), "{line}: {text}");
@@ -151,7 +148,7 @@ mod tests {
     #[test]
     fn lists_no_command_that_exists() {
         let root = crate::command_tree();
-        for word in ["commands", "unserved"].into_iter().flat_map(|section| words(section).unwrap().split(' ')) {
+        for word in words("commands").unwrap().split(' ') {
             assert!(root.find_subcommand(word).is_none(), "{word}");
         }
     }

@@ -2,6 +2,7 @@
 //!
 //! In that file, a line such as `[member remove]` starts the examples of a command, and `[]` those of `fairlead` itself.
 
+pub mod guesses;
 pub mod kubectl;
 pub mod layout;
 

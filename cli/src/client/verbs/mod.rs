@@ -20,6 +20,7 @@ pub mod get;
 pub mod history;
 pub mod kubeconfig;
 pub mod label;
+pub mod logs;
 pub mod manifests;
 pub mod members;
 pub mod modify;
