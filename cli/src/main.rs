@@ -59,7 +59,12 @@ enum Command {
 fn main() -> ExitCode {
     allocator::tune_c_library();
     fairlead_proto::build_info::set_commit(env!("FAIRLEAD_COMMIT"));
+    let arguments: Vec<String> =
+        std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned()).collect();
     let matches = command_tree().try_get_matches().or_else(|error| match error.kind() {
+        _ if help::layout::asks_for_all(&arguments) => {
+            help::layout::apply_complete(command_tree()).try_get_matches_from(["fairlead", "--help"])
+        }
         // Laying the help out takes longer than many commands do.
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             help::layout::apply(command_tree()).try_get_matches()
@@ -70,8 +75,6 @@ fn main() -> ExitCode {
     let mut cli = match matches.and_then(|matches| parse(&matches)) {
         Ok(cli) => cli,
         Err(parse_error) => {
-            let arguments: Vec<String> =
-                std::env::args_os().skip(1).map(|argument| argument.to_string_lossy().into_owned()).collect();
             let guessed = help::guesses::advice(&parse_error, &arguments);
             match guessed.or_else(|| help::kubectl::advice(&parse_error, &arguments)) {
                 Some(advice) => console::write_lines(std::io::stderr(), &advice),

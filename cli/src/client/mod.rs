@@ -103,7 +103,7 @@ pub enum Verb {
     Uncordon(drain::cordon::UncordonArgs),
     /// Move a Service's LoadBalancer address to its preferred node, or to another one
     Move(move_address::MoveArgs),
-    /// Create a Service for a port or systemd unit of this host, or for a Deployment, StatefulSet, DaemonSet, pod or another Service
+    /// Put a program of this host behind a Service, or create a Service for an object in the cluster
     Expose(Box<expose::ExposeArgs>),
     /// Add, update or remove labels on objects
     Label(Box<label::LabelArgs>),

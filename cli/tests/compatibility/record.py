@@ -43,6 +43,9 @@ def parse_flag(heading: str, body: str) -> Json:
 def read_flags(binary: Path, path: tuple[str, ...] = (), inherited: tuple[Json, ...] = ()) -> Iterator[Json]:
     """Yields the flags of a command and of its subcommands. The test also uses this for the current binary."""
     text = subprocess.check_output([binary, *path, "--help"], encoding="utf-8", env=ENVIRONMENT)
+    # The first screen has only some of the commands.
+    if not path and "help --all" in text:
+        text = subprocess.check_output([binary, "help", "--all"], encoding="utf-8", env=ENVIRONMENT)
     commands: list[str] = []
     flags: list[Json] = []
     for title, section in re.findall(r"^(\S.*):\n((?:(?: .*)?\n)*)", text, re.MULTILINE):

@@ -1,4 +1,4 @@
-//! The `expose` command: creates a Service from a pod's labels or another object's selector.
+//! The `expose` command: puts a program of this host behind a Service, or creates a Service from a pod's labels or another object's selector.
 
 mod container;
 mod drain;
@@ -22,15 +22,27 @@ use serde_json::{Map, Value, json};
 /// The `spec.ports` entries of a Service manifest.
 pub type Ports = Vec<Value>;
 
+/// The two jobs of `expose`, each of which has its own heading in the help.
+const USAGE: &str = "fairlead expose port|unit|container NAME [OPTIONS]
+         Put a program of this host behind a Service. Run it as root on each
+         host that has a copy.
+       fairlead expose KIND NAME [OPTIONS]
+         Create a Service for a deployment, statefulset, daemonset, pod or
+         service in the cluster, as kubectl does.";
+const PROGRAM_OPTIONS: &str = "Port, unit and container options";
+const OBJECT_OPTIONS: &str = "Cluster object options";
+const SERVICE_OPTIONS: &str = "Further Service options";
+
 /// Flags of `expose`.
 #[derive(Args, Debug)]
+#[command(override_usage = USAGE)]
 pub struct ExposeArgs {
-    /// What to expose, as KIND NAME or KIND/NAME: a port, unit or container of this host (port 8080, unit nginx,
-    /// container shop), or a Deployment, StatefulSet, DaemonSet, pod or Service
+    /// What to expose, such as `port 8080`, `unit nginx`, `container shop` or `deployment/web`
     #[arg(value_name = "KIND NAME")]
     target: Vec<String>,
-    #[command(flatten)]
-    files: Files,
+    /// Name of the new Service [default: the exposed object's name]
+    #[arg(long)]
+    name: Option<String>,
     /// Port that the Service listens on [default: the exposed object's ports]
     #[arg(long)]
     port: Option<u16>,
@@ -41,53 +53,52 @@ pub struct ExposeArgs {
     /// Protocol: TCP, UDP or SCTP [default: the exposed port's protocol, else TCP]
     #[arg(long)]
     protocol: Option<String>,
-    /// Name of the new Service [default: the exposed object's name]
-    #[arg(long)]
-    name: Option<String>,
     /// Service type: ClusterIP, NodePort, LoadBalancer or ExternalName [default: ClusterIP]
     #[arg(long = "type")]
     kind: Option<String>,
-    /// Pod selector, as KEY=VALUE,… [default: the pod's labels or the exposed object's selector]
-    #[arg(long)]
-    selector: Option<String>,
-    /// Labels for the new Service, as KEY=VALUE,… [default: the exposed object's labels]
-    #[arg(short, long)]
-    labels: Option<String>,
-    /// ClusterIP to assign, or None for a headless Service [default: allocated automatically]
-    #[arg(long)]
-    cluster_ip: Option<String>,
-    /// External IP at which the Service also accepts traffic
-    #[arg(long)]
-    external_ip: Option<String>,
-    /// Address to request from an address pool, with --type LoadBalancer [default: assigned automatically]
-    #[arg(long)]
-    load_balancer_ip: Option<String>,
-    /// Session affinity: None or ClientIP [default: None]
-    #[arg(long)]
-    session_affinity: Option<String>,
     /// Readiness probe of this host's port, unit or container: http:[PORT]/PATH, https:[PORT]/PATH, tcp:[PORT],
     /// half-open:[PORT], grpc:[PORT][/SERVICE] or exec:COMMAND [default: half-open: for a TCP port]
     #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets mark optional parts in the help")]
-    #[arg(long)]
+    #[arg(long, help_heading = PROGRAM_OPTIONS)]
     probe: Option<String>,
-    /// Give this host's port, unit or container the DNS name HOSTNAME.SERVICE, and use it in SRV and PTR records
-    #[arg(long)]
-    hostname: Option<String>,
-    /// Labels to set on the pod of this host's port, unit or container, as KEY=VALUE,…; a new pod also gets app=NAME
-    #[arg(long)]
-    pod_labels: Option<String>,
-    /// Priority of this host's port, unit or container; with a lower one than the others, it is a backup [default: 0]
-    #[arg(long, allow_negative_numbers = true)]
-    priority: Option<i32>,
-    /// Do not drain the unit before systemd stops or restarts it, and remove that drain if it is set up. With it, a restart
-    /// waits up to 5 minutes for its turn and 30 s for open connections, and a stop up to 10 s for those
-    #[arg(long)]
-    no_drain: bool,
     /// Take this host's port, unit or container out of the Service again, or only its --port. A port that no other host
     /// exposes is removed from the Service, and the Service with its last port
-    #[arg(long)]
+    #[arg(long, help_heading = PROGRAM_OPTIONS)]
     remove: bool,
-    #[command(flatten)]
+    /// Do not drain the unit before systemd stops or restarts it, and remove that drain if it is set up. With it, a restart
+    /// waits up to 5 minutes for its turn and 30 s for open connections, and a stop up to 10 s for those
+    #[arg(long, help_heading = PROGRAM_OPTIONS)]
+    no_drain: bool,
+    /// Priority of this host's port, unit or container; with a lower one than the others, it is a backup [default: 0]
+    #[arg(long, allow_negative_numbers = true, help_heading = PROGRAM_OPTIONS)]
+    priority: Option<i32>,
+    /// Give this host's port, unit or container the DNS name HOSTNAME.SERVICE, and use it in SRV and PTR records
+    #[arg(long, help_heading = PROGRAM_OPTIONS)]
+    hostname: Option<String>,
+    /// Labels to set on the pod of this host's port, unit or container, as KEY=VALUE,…; a new pod also gets app=NAME
+    #[arg(long, help_heading = PROGRAM_OPTIONS)]
+    pod_labels: Option<String>,
+    /// Pod selector, as KEY=VALUE,… [default: the pod's labels or the exposed object's selector]
+    #[arg(long, help_heading = OBJECT_OPTIONS)]
+    selector: Option<String>,
+    #[command(flatten, next_help_heading = OBJECT_OPTIONS)]
+    files: Files,
+    /// Labels for the new Service, as KEY=VALUE,… [default: the exposed object's labels]
+    #[arg(short, long, help_heading = SERVICE_OPTIONS)]
+    labels: Option<String>,
+    /// ClusterIP to assign, or None for a headless Service [default: allocated automatically]
+    #[arg(long, help_heading = SERVICE_OPTIONS)]
+    cluster_ip: Option<String>,
+    /// External IP at which the Service also accepts traffic
+    #[arg(long, help_heading = SERVICE_OPTIONS)]
+    external_ip: Option<String>,
+    /// Address to request from an address pool, with --type LoadBalancer [default: assigned automatically]
+    #[arg(long, help_heading = SERVICE_OPTIONS)]
+    load_balancer_ip: Option<String>,
+    /// Session affinity: None or ClientIP [default: None]
+    #[arg(long, help_heading = SERVICE_OPTIONS)]
+    session_affinity: Option<String>,
+    #[command(flatten, next_help_heading = SERVICE_OPTIONS)]
     write: WriteArgs,
 }
 
