@@ -15,6 +15,7 @@ use fairlead_proto::model::Key;
 use fairlead_proto::model::selector::LabelSelector;
 use fairlead_proto::v1::{GetRequest, HistoryEvent, HistoryRequest, Kind, ListRequest, Object, Problem};
 use serde_json::{Value, json};
+use std::collections::{BTreeMap, BTreeSet};
 
 /// Objects per page unless `--chunk-size` is given.
 pub const DEFAULT_CHUNK_SIZE: u32 = 500;
@@ -208,19 +209,7 @@ impl Session {
         let needs_endpoints = wide && objects.iter().any(|object| object.resource.kind == Kind::Service);
         let needs_nodes = objects.iter().any(|object| object.resource.kind == Kind::Node);
         if needs_endpoints {
-            let mut namespaces: Vec<&str> =
-                objects.iter().map(|object| str_at(&object.value, "/metadata/namespace")).collect();
-            namespaces.sort_unstable();
-            namespaces.dedup();
-            let namespace = if let [only] = namespaces.as_slice() { (*only).to_owned() } else { String::new() };
-            let filter = Filter { namespace, chunk_size: DEFAULT_CHUNK_SIZE, ..Filter::default() };
-            for object in self.list_stored(Resource::from_kind(Kind::Endpoints), &filter).await? {
-                let Some(record) = object.as_endpoints() else { continue };
-                let metadata = object.metadata();
-                let ready = record.endpoints.iter().filter(|endpoint| EndpointState::of(endpoint).is_healthy()).count();
-                let count = EndpointCount { ready, total: record.endpoints.len(), revision: metadata.revision };
-                context.endpoints.insert((metadata.namespace.clone(), metadata.name.clone()), count);
-            }
+            context.endpoints = self.count_endpoints(objects).await?;
         }
         if (needs_endpoints || needs_nodes)
             && let Ok(status) = self.servers.status().await
@@ -229,6 +218,33 @@ impl Session {
             context.nodes = Some(status.nodes);
         }
         Ok(context)
+    }
+
+    /// Counts the endpoints of the Services among `objects`, by namespace and name.
+    ///
+    /// # Errors
+    /// Fails if the Endpoints cannot be listed.
+    pub async fn count_endpoints(
+        &self,
+        objects: &[DisplayObject],
+    ) -> Result<BTreeMap<(String, String), EndpointCount>, Failure> {
+        let mut counts = BTreeMap::new();
+        let services = objects.iter().filter(|object| object.resource.kind == Kind::Service);
+        let namespaces: BTreeSet<&str> = services.map(|object| str_at(&object.value, "/metadata/namespace")).collect();
+        let namespace = match Vec::from_iter(namespaces).as_slice() {
+            [] => return Ok(counts),
+            [only] => (*only).to_owned(),
+            _ => String::new(),
+        };
+        let filter = Filter { namespace, chunk_size: DEFAULT_CHUNK_SIZE, ..Filter::default() };
+        for object in self.list_stored(Resource::from_kind(Kind::Endpoints), &filter).await? {
+            let Some(record) = object.as_endpoints() else { continue };
+            let metadata = object.metadata();
+            let ready = record.endpoints.iter().filter(|endpoint| EndpointState::of(endpoint).is_healthy()).count();
+            let count = EndpointCount { ready, total: record.endpoints.len(), revision: metadata.revision };
+            counts.insert((metadata.namespace.clone(), metadata.name.clone()), count);
+        }
+        Ok(counts)
     }
 }
 

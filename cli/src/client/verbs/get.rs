@@ -7,7 +7,7 @@ use crate::client::Session;
 use crate::client::failure::Failure;
 use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter, Selection};
 use crate::client::files::Files;
-use crate::client::kinds::Resource;
+use crate::client::kinds::{NODES, Resource};
 use crate::client::local::{self, LocalNode};
 use crate::client::output::{DisplayObject, Format, join_labels, print, sorted_pairs, str_at};
 use crate::client::table::Aligner;
@@ -17,6 +17,10 @@ use crate::options::GlobalOptions;
 use clap::Args;
 use fairlead_proto::v1::Kind;
 use jiff::Timestamp;
+use std::io::IsTerminal as _;
+
+/// The wide columns that a terminal shows anyway. Piped output keeps kubectl's columns, because scripts count them.
+const TERMINAL_COLUMNS: [(Kind, &str); 2] = [(Kind::Service, "ENDPOINTS"), (Kind::Pod, "NODE")];
 
 /// Flags of `get`.
 #[derive(Args, Clone, Debug)]
@@ -88,7 +92,7 @@ pub async fn run(global: &GlobalOptions, args: &GetArgs) -> Result<(), Failure> 
     if let Some(names) = workloads::requested_names(&args.targets) {
         return workloads::run(global, args, &format, &names).await;
     }
-    let targets = Targets::parse(&args.targets)?;
+    let mut targets = Targets::parse(&args.targets)?;
     if targets.is_empty() && args.files.filename.is_empty() {
         return Err(Failure::local(
             "Required resource not specified: see `fairlead api-resources` for the resource types",
@@ -106,7 +110,9 @@ pub async fn run(global: &GlobalOptions, args: &GetArgs) -> Result<(), Failure> 
             "--revision requires an object name and cannot be combined with --watch or --watch-only",
         ));
     }
+    let adds_nodes = args.targets == ["all"] && !has_selector && is_terminal_table(&format);
     if let Some(node) = LocalNode::open(global) {
+        targets.types.extend(adds_nodes.then_some(&NODES));
         let needs_server = has_selector || args.watch || args.watch_only || args.revision.is_some();
         if needs_server || !args.files.filename.is_empty() {
             return Err(Failure::local("on a node, `get` only lists; for this, run it on a server or pass --config"));
@@ -123,12 +129,22 @@ pub async fn run(global: &GlobalOptions, args: &GetArgs) -> Result<(), Failure> 
     if args.watch || args.watch_only {
         return watch::run(global, &session, &targets, args, &format).await;
     }
-    let selected = if args.files.filename.is_empty() {
+    let mut selected = if args.files.filename.is_empty() {
         session.select(&targets, &args.filter(&session)).await?
     } else {
         session.select_files(&args.files, "get").await?
     };
+    if adds_nodes {
+        match session.list(&NODES, &args.filter(&session)).await {
+            Err(failure) if failure.is_forbidden() => {}
+            nodes => selected.objects.extend(nodes?),
+        }
+    }
     finish(args, Source::Servers(&session), &session.namespace, &format, &targets, selected).await
+}
+
+fn is_terminal_table(format: &Format) -> bool {
+    matches!(format, Format::Table { .. }) && std::io::stdout().is_terminal()
 }
 
 /// Where the columns come from that are not in the objects.
@@ -195,8 +211,15 @@ impl GetArgs {
             }
             return Ok(());
         }
+        let is_terminal = is_terminal_table(format);
         let context = match source {
-            Source::Servers(session) => session.fetch_table_context(&selected.objects, wide).await?,
+            Source::Servers(session) => {
+                let mut context = session.fetch_table_context(&selected.objects, wide).await?;
+                if is_terminal && !wide {
+                    context.endpoints = session.count_endpoints(&selected.objects).await?;
+                }
+                context
+            }
             Source::Node(context) => context,
         };
         let mut groups: Vec<(&'static Resource, Vec<&DisplayObject>)> = Vec::new();
@@ -215,6 +238,8 @@ impl GetArgs {
                 let has_only_addresses = context.is_node_view && resource.kind == Kind::Node && context.nodes.is_none();
                 let mut table = Table::new(resource, self, wide || has_only_addresses);
                 table.with_kind |= multiple_kinds;
+                // Today's endpoints would not belong to an earlier revision.
+                table.with_terminal_columns = is_terminal && self.revision.is_none();
                 let mut rows = table.header();
                 rows.extend(objects.iter().map(|object| table.row(object, &context)));
                 if context.is_node_view {
@@ -233,6 +258,7 @@ pub struct Table<'a> {
     args: &'a GetArgs,
     wide: bool,
     with_kind: bool,
+    with_terminal_columns: bool,
     /// Keeps column widths stable across the batches of a watch.
     pub aligner: Aligner,
 }
@@ -240,7 +266,14 @@ pub struct Table<'a> {
 impl<'a> Table<'a> {
     /// Creates an empty table.
     pub fn new(resource: &'static Resource, args: &'a GetArgs, wide: bool) -> Self {
-        Self { resource, args, wide, with_kind: args.show_kind, aligner: Aligner::default() }
+        Self {
+            resource,
+            args,
+            wide,
+            with_kind: args.show_kind,
+            with_terminal_columns: false,
+            aligner: Aligner::default(),
+        }
     }
 
     /// Returns the header row, or no rows with `--no-headers`.
@@ -249,8 +282,7 @@ impl<'a> Table<'a> {
             return Vec::new();
         }
         let mut headers: Vec<String> = if self.with_namespace() { vec!["NAMESPACE".to_owned()] } else { Vec::new() };
-        headers
-            .extend(columns(self.resource).into_iter().filter(|(_, wide)| self.wide || !wide).map(|(title, _)| title));
+        headers.extend(columns(self.resource).into_iter().filter(|column| self.shows(column)).map(|(title, _)| title));
         headers.extend(
             self.args.label_columns.iter().map(|label| label.rsplit('/').next().unwrap_or(label).to_uppercase()),
         );
@@ -269,7 +301,7 @@ impl<'a> Table<'a> {
         let mut visible_cells: Vec<String> = columns(self.resource)
             .iter()
             .zip(all_cells)
-            .filter(|((_, wide), _)| self.wide || !wide)
+            .filter(|(column, _)| self.shows(column))
             .map(|(_, cell)| cell)
             .collect();
         if self.with_kind
@@ -290,6 +322,11 @@ impl<'a> Table<'a> {
             row.push(join_labels(object_labels));
         }
         row
+    }
+
+    fn shows(&self, (title, is_wide): &(String, bool)) -> bool {
+        let is_added = self.with_terminal_columns && TERMINAL_COLUMNS.contains(&(self.resource.kind, title));
+        self.wide || !is_wide || is_added
     }
 
     fn with_namespace(&self) -> bool {

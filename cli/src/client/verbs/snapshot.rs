@@ -209,15 +209,22 @@ fn verify_snapshot(path: &Path, identities: &Identities) -> Result<Summary, Fail
 fn render_summary(Summary { contents, is_encrypted }: &Summary) -> String {
     let encryption =
         if *is_encrypted { "encrypted with age; the size and SHA-256 are those of the decrypted file\n" } else { "" };
-    let objects: Vec<String> = contents.objects.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
+    let BackupInfo { cluster_id, revision, objects, bytes, sha256, digest, .. } = contents;
+    if io::stdout().is_terminal() {
+        let present = objects.iter().filter(|(_, count)| **count > 0);
+        let counts: Vec<String> = present.map(|(kind, count)| format!("{count:7} {kind}")).collect();
+        return format!(
+            "cluster {cluster_id} at revision {revision}\n{}\n{bytes} bytes, state digest {digest}\nSHA-256 {sha256}\n\
+             {encryption}",
+            counts.join("\n")
+        );
+    }
+    // Scripts read these two lines.
+    let counts: Vec<String> = objects.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
     format!(
-        "cluster {} at revision {}, {}\n{} bytes, SHA-256 {}, state digest {}\n{encryption}",
-        contents.cluster_id,
-        contents.revision,
-        objects.join(", "),
-        contents.bytes,
-        contents.sha256,
-        contents.digest
+        "cluster {cluster_id} at revision {revision}, {}\n{bytes} bytes, SHA-256 {sha256}, state digest {digest}\n\
+         {encryption}",
+        counts.join(", ")
     )
 }
 
