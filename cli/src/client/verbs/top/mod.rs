@@ -2,6 +2,7 @@
 
 mod keyboard;
 mod render;
+mod unserved;
 
 use crate::client::Session;
 use crate::client::connect::ServerPool;
@@ -19,6 +20,7 @@ use render::Screen;
 use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
 use terminal_size::{Height, Width, terminal_size};
+use unserved::Unserved;
 
 /// The pause between two updates.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(2);
@@ -127,14 +129,17 @@ async fn fetch(source: &Source, request: &GetTrafficRequest) -> Result<TrafficRe
 
 async fn keep_showing(args: &TopArgs, request: &GetTrafficRequest, source: &Source) -> Result<(), Failure> {
     let heading = source.heading();
-    show(args, &heading, request, &fetch(source, request).await?)?;
+    let mut unserved = Unserved::default();
+    let (report, ()) = tokio::join!(fetch(source, request), unserved.refresh(source, request));
+    show(args, &heading, request, &report?, &unserved)?;
     if args.once {
         return Ok(());
     }
     loop {
         tokio::time::sleep(REFRESH_INTERVAL).await;
-        match fetch(source, request).await {
-            Ok(report) => show(args, &heading, request, &report)?,
+        let (report, ()) = tokio::join!(fetch(source, request), unserved.refresh(source, request));
+        match report {
+            Ok(report) => show(args, &heading, request, &report, &unserved)?,
             Err(failure @ Failure::Connection(_)) => {
                 // Old figures must not stay on the screen as if they were current.
                 clear_screen(args);
@@ -145,9 +150,16 @@ async fn keep_showing(args: &TopArgs, request: &GetTrafficRequest, source: &Sour
     }
 }
 
-fn show(args: &TopArgs, heading: &str, request: &GetTrafficRequest, report: &TrafficReport) -> Result<(), Failure> {
+fn show(
+    args: &TopArgs,
+    heading: &str,
+    request: &GetTrafficRequest,
+    report: &TrafficReport,
+    unserved: &Unserved,
+) -> Result<(), Failure> {
     let limit = if args.limit == 0 { usize::MAX } else { args.limit };
-    let other_lines = TRAILING_LINES + heading.lines().count();
+    let footer = unserved.render();
+    let other_lines = TRAILING_LINES + heading.lines().count() + footer.lines().count();
     let tables = || match terminal_size() {
         // The first rows matter most, and they are the ones that would scroll away.
         Some((Width(columns), Height(lines))) if is_live_screen(args) && args.limit > 0 => {
@@ -159,7 +171,12 @@ fn show(args: &TopArgs, heading: &str, request: &GetTrafficRequest, report: &Tra
         }
         _ => render::text(request, report, limit, usize::MAX),
     };
-    let mut text = args.output.render_with(|| format!("{heading}{}", tables()), || render::json(request, report))?;
+    let json = || {
+        let mut value = render::json(request, report);
+        value["servicesWithoutEndpoints"] = unserved.to_json();
+        value
+    };
+    let mut text = args.output.render_with(|| format!("{heading}{}{footer}", tables()), json)?;
     if !args.once && args.output == TextOrJson::Text {
         text.push('\n');
     }
