@@ -29,6 +29,8 @@ mod diagnose;
 mod differential;
 mod distance;
 mod drain;
+mod everyday_commands;
+mod host_removal;
 mod host_reports;
 mod hung_disk;
 mod kube;
