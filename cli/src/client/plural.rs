@@ -12,3 +12,10 @@ pub fn counted_as(count: impl Display, singular: &str, plural: &str) -> String {
     let number = count.to_string();
     format!("{number} {}", if number == "1" { singular } else { plural })
 }
+
+/// Puts a duration into words, in the largest unit of which there are at least two.
+pub fn format_age(seconds: u64) -> String {
+    let units = [(86_400, "day"), (3_600, "hour"), (60, "minute")];
+    let (length, unit) = units.into_iter().find(|(length, _)| seconds >= 2 * length).unwrap_or((1, "second"));
+    counted(seconds / length, unit)
+}

@@ -30,6 +30,19 @@ impl Level {
     }
 }
 
+/// What a [`Finding`] means to clients and operators, where its level does not tell.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Impact {
+    /// The level tells.
+    ByLevel,
+    /// A warning about something that is broken, such as a failed copy. `status` counts it as a problem.
+    Problem,
+    /// A warning that a Service is down. It may be intended, so it fails no script.
+    Outage,
+    /// A failure that concerns only hosts that are off. They have no clients, so no Service is degraded by it.
+    HostsOff,
+}
+
 /// The result of one check.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Finding {
@@ -49,6 +62,8 @@ pub struct Finding {
     pub is_partial: bool,
     /// True for a note that asks the user to change something, and is therefore part of a short report too.
     pub is_advice: bool,
+    /// What it means beyond its level.
+    pub impact: Impact,
 }
 
 impl Finding {
@@ -63,6 +78,7 @@ impl Finding {
             incomplete: false,
             is_partial: false,
             is_advice: false,
+            impact: Impact::ByLevel,
         }
     }
 
@@ -84,6 +100,11 @@ impl Finding {
     /// Creates a warning.
     pub fn warn(text: impl Into<String>, hint: impl Into<String>) -> Self {
         Self { level: Level::Warn, hint: hint.into(), ..Self::ok(text) }
+    }
+
+    /// Creates a warning about something that is broken.
+    pub fn problem(text: impl Into<String>, hint: impl Into<String>) -> Self {
+        Self { impact: Impact::Problem, ..Self::warn(text, hint) }
     }
 
     /// Creates a warning that something could not be examined.
@@ -110,6 +131,11 @@ impl Finding {
         self
     }
 
+    /// Returns whether the answer to "is everything all right?" is no because of this finding.
+    pub fn is_problem(&self) -> bool {
+        self.level == Level::Wrong || matches!(self.impact, Impact::Problem | Impact::Outage)
+    }
+
     /// Renders the finding as indented lines, including the hint if `with_hint` is true.
     pub fn render(&self, with_hint: bool) -> String {
         let mut text = format!("  {:7} {}\n", format!("[{}]", self.level.label()), escape_line(&self.text));
@@ -117,8 +143,10 @@ impl Finding {
             text.push_str(&format!("            {}\n", escape_line(detail)));
         }
         if with_hint && !self.hint.is_empty() {
-            let reference = if self.topic.is_empty() { String::new() } else { format!(" (CHECKS.md#{})", self.topic) };
-            text.push_str(&format!("          hint: {}{reference}\n", escape_line(&self.hint)));
+            text.push_str(&format!("          hint: {}\n", escape_line(&self.hint)));
+            if !self.topic.is_empty() {
+                text.push_str(&format!("          more: fairlead check --explain {}\n", self.topic));
+            }
         }
         text
     }
@@ -173,7 +201,10 @@ mod tests {
             "  [wrong] no pod is ready\n            pod a: refused\n          hint: look\n"
         );
         let warning = Finding::warn("slow", "look").with_topic("disk");
-        assert_eq!(warning.render(true), "  [warn]  slow\n          hint: look (CHECKS.md#disk)\n");
+        assert_eq!(
+            warning.render(true),
+            "  [warn]  slow\n          hint: look\n          more: fairlead check --explain disk\n"
+        );
         assert_eq!(warning.to_json()["see"], "CHECKS.md#disk");
         assert_eq!(Finding::ok("served").render(true), "  [ok]    served\n");
         assert!(any_wrong([Finding::note("x"), finding].iter()));

@@ -1,6 +1,6 @@
 //! Reduces the findings of `why` and `check` to one word per Service or node.
 
-use crate::client::diagnosis::findings::{Finding, Level, any_wrong};
+use crate::client::diagnosis::findings::{Finding, Impact, Level, any_wrong};
 use crate::client::diagnosis::paths::{PathTests, service_path};
 use crate::client::diagnosis::why::ServiceFacts;
 use crate::client::diagnosis::why::nodes::has_working_node;
@@ -85,7 +85,7 @@ impl Health {
 /// has found nothing.
 fn is_problem(finding: &Finding) -> bool {
     match finding.level {
-        Level::Wrong => true,
+        Level::Wrong => finding.impact != Impact::HostsOff,
         Level::Warn => !finding.incomplete,
         Level::Note => finding.is_partial,
         Level::Ok => false,

@@ -7,6 +7,7 @@
 //! Invariant: a diagnosis suggests exactly one next command. If any check failed, it is the hint of the first failure.
 //! The condition `ServicePathAvailable` counts last, because the findings on traffic say more.
 
+mod absent_pods;
 mod addresses;
 pub mod clients;
 mod dns;
@@ -21,6 +22,7 @@ mod replicas;
 mod scheduler;
 mod source_ports;
 mod traffic_policies;
+pub mod verdict;
 pub mod waiting;
 
 pub use facts::ServiceFacts;
@@ -33,9 +35,7 @@ use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::v1::{Endpoint, Pod, Service, ServicePort, int_or_string};
 use fairlead_server::machine::expansion::{is_oversized, port_weight};
 use missing::diagnose_missing_service;
-use pods::{
-    address_conflict_reason, has_port, not_ready_reason, pod_labels, pod_name, port_names, wrong_family_reason,
-};
+use pods::{has_port, pod_labels, pod_name, port_names};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -250,6 +250,8 @@ impl<'a> ServiceChecks<'a> {
             findings.push(Finding::wrong("all ready endpoints have weight 0, so none receives new connections", next));
         } else if details.is_empty() {
             findings.push(Finding::ok(self.describe_ready(ready, total)));
+        } else if self.are_out_on_purpose(&unavailable) {
+            findings.push(Finding::note(self.describe_ready(ready, total)).with_details(details));
         } else {
             findings.push(Finding::partial(self.describe_ready(ready, total)).with_details(details));
         }
@@ -280,70 +282,6 @@ impl<'a> ServiceChecks<'a> {
             _ => Finding::partial(format!("{ready} of {total} endpoints are ready")),
         };
         Some(finding.with_details(details))
-    }
-
-    /// Returns the selected pods that receive no traffic, as (pod name, reason, command to investigate).
-    fn unavailable_pods(&self) -> Vec<(&'a str, String, String)> {
-        let unready_entry = |pod: &&'a Pod| {
-            let name = pod_name(pod);
-            let reason = not_ready_reason(pod).or_else(|| address_conflict_reason(pod));
-            let reason = reason.or_else(|| wrong_family_reason(pod, &self.spec.ip_families))?;
-            Some((name, reason, self.describe_command("pod", name)))
-        };
-        let mut unavailable: Vec<_> = self.selected_pods.iter().filter_map(unready_entry).collect();
-        let mut listed: BTreeSet<&str> = unavailable.iter().map(|(pod, ..)| *pod).collect();
-        let is_node_problem = |endpoint: &&'a Endpoint| {
-            let state = EndpointState::of(endpoint);
-            endpoint.slice.is_empty()
-                && (state.is_lost() || state.is_terminating())
-                && listed.insert(&endpoint.pod_name)
-        };
-        let node_problems: Vec<_> = self.endpoints.iter().filter(is_node_problem).collect();
-        unavailable.extend(node_problems.into_iter().map(|endpoint| {
-            let is_lost = EndpointState::of(endpoint).is_lost();
-            let reason = if is_lost { "its node has stopped sending heartbeats" } else { "its node is drained" };
-            let next = format!("fairlead describe node {}", endpoint.node_name);
-            (endpoint.pod_name.as_str(), reason.to_owned(), next)
-        }));
-        unavailable
-    }
-
-    /// Describes up to three pods whose labels come closest to the selector, and how they differ from it.
-    fn closest_pods(&self) -> Vec<String> {
-        let selector = &self.spec.selector;
-        let mut ranked: Vec<_> = self
-            .facts
-            .pods
-            .iter()
-            .map(|pod| {
-                let labels = pod_labels(pod);
-                let exact_matches = selector.iter().filter(|(key, value)| labels.get(*key) == Some(value)).count();
-                let is_near_match = |(key, value): &(&String, &String)| {
-                    labels.get(*key).is_some_and(|actual| {
-                        actual != *value && strsim::levenshtein(actual, value) <= value.len().div_ceil(3)
-                    })
-                };
-                (exact_matches * 2 + selector.iter().filter(is_near_match).count(), pod)
-            })
-            .filter(|(_, pod)| selector.keys().any(|key| pod_labels(pod).contains_key(key)))
-            .collect();
-        // Show pods without any matching or similar label value only if there are no better candidates.
-        if ranked.iter().any(|(score, _)| *score > 0) {
-            ranked.retain(|(score, _)| *score > 0);
-        }
-        ranked.sort_by_key(|(score, pod)| (std::cmp::Reverse(*score), pod_name(pod)));
-        let describe_mismatch = |pod: &Pod| {
-            let labels = pod_labels(pod);
-            let mismatched = selector.iter().filter(|(key, value)| labels.get(*key) != Some(value));
-            let parts: Vec<String> = mismatched
-                .map(|(key, value)| match labels.get(key) {
-                    Some(actual) => format!("{key}={actual} instead of {key}={value}"),
-                    None => format!("no label {key}"),
-                })
-                .collect();
-            format!("closest match: pod {} has {}", pod_name(pod), parts.join(", "))
-        };
-        ranked.iter().take(3).map(|(_, pod)| describe_mismatch(pod)).collect()
     }
 
     /// Checks that the selected pods define each named target port.

@@ -6,7 +6,7 @@
 use crate::client::diagnosis::check::{Section, topic};
 use crate::client::diagnosis::findings::Finding;
 use crate::client::diagnosis::paths::{bounded, service_path};
-use crate::client::plural::{counted, counted_as};
+use crate::client::plural::{counted_as, format_age};
 use fairlead_proto::model::workload::internal::is_failure;
 use fairlead_proto::v1::{InactiveState, InactiveWorkload, InactiveWorkloads, Service};
 
@@ -39,11 +39,11 @@ pub fn evaluate<'a>(workloads: impl IntoIterator<Item = &'a InactiveWorkload>) -
 
     let mut findings = Vec::new();
     for workload in failed.iter().take(MAX_LISTED) {
-        findings.push(Finding::warn(describe(workload), log_hint(workload)).with_topic(topic::WORKLOADS));
+        findings.push(Finding::problem(describe(workload), log_hint(workload)).with_topic(topic::WORKLOADS));
     }
     if failed.len() > MAX_LISTED {
         let more = counted_as(failed.len() - MAX_LISTED, "more workload has", "more workloads have");
-        findings.push(Finding::warn(format!("{more} failed"), LIST_COMMAND).with_topic(topic::WORKLOADS));
+        findings.push(Finding::problem(format!("{more} failed"), LIST_COMMAND).with_topic(topic::WORKLOADS));
     }
     let stopped = bounded(stopped.into_iter().map(describe).collect(), MAX_LISTED);
     findings.extend(stopped.into_iter().map(Finding::note));
@@ -97,11 +97,7 @@ pub fn section<'a>(
 /// Says what has happened to a workload, where, how and when.
 pub fn describe(workload: &InactiveWorkload) -> String {
     let (node, age) = (&workload.node, format_age(workload.age_seconds));
-    let program = if is_unit(workload) {
-        workload.program.clone()
-    } else {
-        format!("container {}", container_and_socket(workload).0)
-    };
+    let program = describe_program(workload);
     let exit = describe_exit(workload).map(|exit| exit + ", ").unwrap_or_default();
     let text = match workload.state() {
         InactiveState::Failed => format!("{program} failed on {node} ({exit}{age} ago)"),
@@ -111,6 +107,11 @@ pub fn describe(workload: &InactiveWorkload) -> String {
         InactiveState::Completed => format!("{program} finished on {node} ({age} ago)"),
     };
     if workload.node_lost { format!("{text}, as last reported before that node was lost") } else { text }
+}
+
+/// Names a workload's unit or container.
+pub fn describe_program(workload: &InactiveWorkload) -> String {
+    if is_unit(workload) { workload.program.clone() } else { format!("container {}", container_and_socket(workload).0) }
 }
 
 /// Returns how a workload's last run ended, such as `signal KILL`, if that is known.
@@ -135,7 +136,8 @@ pub fn log_command(workload: &InactiveWorkload) -> Option<String> {
     (!workload.removed).then(|| format!("{engine}{connection} logs --tail {LOG_LINES} {}", quote(container)))
 }
 
-fn log_hint(workload: &InactiveWorkload) -> String {
+/// Says where a workload's log is.
+pub fn log_hint(workload: &InactiveWorkload) -> String {
     match log_command(workload) {
         Some(command) => format!("on {}: {command}", workload.node),
         None => "the container was removed together with its log; run it without --rm to keep that".to_owned(),
@@ -158,13 +160,6 @@ fn container_and_socket(workload: &InactiveWorkload) -> (&str, Option<&str>) {
 fn quote(word: &str) -> String {
     let is_plain = word.chars().all(|letter| letter.is_ascii_alphanumeric() || "-_.@:/".contains(letter));
     if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
-}
-
-/// Uses the largest unit of which there are at least two.
-fn format_age(seconds: u64) -> String {
-    let units = [(86_400, "day"), (3_600, "hour"), (60, "minute")];
-    let (length, unit) = units.into_iter().find(|(length, _)| seconds >= 2 * length).unwrap_or((1, "second"));
-    counted(seconds / length, unit)
 }
 
 #[cfg(test)]

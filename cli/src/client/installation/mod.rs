@@ -158,3 +158,11 @@ pub fn require_root() -> anyhow::Result<()> {
     anyhow::ensure!(nix::unistd::geteuid().is_root(), "this command changes the host; run it as root, or with sudo");
     Ok(())
 }
+
+/// Returns the version of this program, if it is installed on one of the hosts in `status`.
+pub fn installed_version(status: &fairlead_proto::v1::StatusResponse) -> Option<&'static str> {
+    let installed = installed::Installed::read().ok()?;
+    let is_node = installed.agent.name().is_ok_and(|own| status.nodes.iter().any(|node| node.name == own));
+    let is_member = installed.server.name().is_ok_and(|own| status.members.iter().any(|member| member.name == own));
+    (is_node || is_member).then_some(env!("CARGO_PKG_VERSION"))
+}

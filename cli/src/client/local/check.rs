@@ -2,15 +2,16 @@
 
 use super::{LocalNode, objects};
 use crate::client::diagnosis::check::resolution::{self, Expected};
-use crate::client::diagnosis::check::{Section, nodes, outside_dns, topic};
+use crate::client::diagnosis::check::{Section, nodes, outside_dns, topic, versions};
 use crate::client::diagnosis::exposure::{self, Exposure};
-use crate::client::diagnosis::findings::Finding;
+use crate::client::diagnosis::findings::{Finding, Impact};
 use crate::client::diagnosis::paths::{self, PathTests};
 use crate::client::diagnosis::workloads;
 use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::internal::v1::LocalDiagnosis;
 use fairlead_proto::v1::{
     DataplaneQuery, ExposureQuery, NodeDataplane, NodeProgress, OutsideDnsQuery, ResolveQuery, Service, ServiceItem,
+    StatusResponse,
 };
 use fairlead_proto::view::ServiceView;
 use jiff::Timestamp;
@@ -56,7 +57,7 @@ pub async fn sections(local: &LocalNode) -> Vec<Section> {
     if let Some(first) = unserved.first() {
         let text = format!("Services without a ready endpoint: {}", resolution::format_addresses(unserved.iter()));
         let finding = Finding::warn(text, format!("fairlead why {first}")).with_topic(topic::ENDPOINTS);
-        sections.push(Section::new("endpoints", vec![finding]));
+        sections.push(Section::new("endpoints", vec![Finding { impact: Impact::Outage, ..finding }]));
     }
     sections.iter_mut().flat_map(|section| &mut section.findings).for_each(say_where);
     sections
@@ -78,7 +79,8 @@ pub(super) async fn examine(
         name: item.name.clone(),
         domain: local.saved.cluster.cluster_domain.clone(),
     });
-    let outside_dns = tested.is_none().then_some(OutsideDnsQuery { hidden_names: true });
+    let is_check = tested.is_none();
+    let outside_dns = is_check.then_some(OutsideDnsQuery { hidden_names: true });
     let inspection = local.ask(DataplaneQuery { diff: true, resolve, outside_dns, ..DataplaneQuery::default() });
     let test = local.ask(DataplaneQuery { paths: paths::request(tested).paths, ..DataplaneQuery::default() });
     let (inspection, test) = tokio::join!(inspection, test);
@@ -86,6 +88,8 @@ pub(super) async fn examine(
     let node = node.unwrap_or_default();
 
     let mut findings = Vec::from_iter(check_connection(&node, &connection_error));
+    let only_this_node = StatusResponse { nodes: vec![node.clone()], ..StatusResponse::default() };
+    findings.extend(versions::evaluate(&only_this_node, Some(env!("CARGO_PKG_VERSION"))).filter(|_| is_check));
     let dataplane = NodeDataplane { node: node.name.clone(), answer };
     findings.extend(nodes::evaluate_node(&node, local.saved.view.revision, Some(&dataplane)));
     if let Some(answer) = &dataplane.answer {

@@ -5,12 +5,13 @@ use crate::client::diagnosis::check::endpoints::BackendsByService;
 use crate::client::diagnosis::check::host::Roles;
 use crate::client::diagnosis::check::node_facts::{self, PROGRAMMED_TIMEOUT};
 use crate::client::diagnosis::check::{
-    Section, addresses, cluster, cluster_facts, compact, count_findings, endpoints, host, host_facts, nodes, overlaps,
-    render_sections, service_facts, tolerate_service_faults, topic,
+    Section, addresses, cluster, cluster_facts, compact, count_findings, endpoints, explanations, host, host_facts,
+    nodes, overlaps, render_sections, service_facts, tolerate_service_faults, topic, versions,
 };
 use crate::client::diagnosis::findings::{Finding, Level, TextOrJson};
 use crate::client::diagnosis::{app_label, policy, workloads};
 use crate::client::failure::Failure;
+use crate::client::installation;
 use crate::client::installation::preflight::{self, Preview};
 use crate::client::local::{self, LocalNode};
 use crate::client::output::print;
@@ -58,6 +59,9 @@ pub struct CheckArgs {
     /// On a terminal, print every check and not only the problems; any other output always has all
     #[arg(long)]
     all: bool,
+    /// Explain a topic that a finding has named, and check nothing
+    #[arg(long, value_name = "TOPIC", conflicts_with_all = ["pre", "all"])]
+    explain: Option<String>,
     /// Output format
     #[arg(short, long, value_enum, default_value = "text")]
     output: TextOrJson,
@@ -69,6 +73,9 @@ pub struct CheckArgs {
 /// Returns [`Failure::Silent`] (exit code 1) if a check fails, and [`Failure::NotRun`] (exit code 2) if the checks
 /// could not run.
 pub async fn run(global: &GlobalOptions, args: &CheckArgs) -> Result<(), Failure> {
+    if let Some(name) = &args.explain {
+        return print(&explanations::explain(name).map_err(Failure::local)?);
+    }
     let result = if args.pre {
         check_host(global, args).await.map(|host_sections| (host_sections, Vec::new()))
     } else if let Some(node) = LocalNode::open(global) {
@@ -212,6 +219,8 @@ async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Valu
         node_facts::check_exposure(&servers, services, &initial_nodes)
     );
     let ((dataplanes, expected), status) = (inspection?, servers.status().await?);
+    let outdated = versions::evaluate(&status, installation::installed_version(&status));
+    sections.extend(outdated.map(|finding| Section::new("versions", vec![finding])));
     sections.extend(check_backends(&servers, services, &backends).await);
     sections.extend(app_label::section(service_facts::find_left_out(&servers, services).await));
     sections.extend(addresses::evaluate(services.iter()));
@@ -225,11 +234,11 @@ async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Valu
     }
     let mut node_results = nodes::evaluate(&status, revision, &dataplanes);
     nodes::note_responding_hosts(&mut node_results, &node_facts::responding_hosts(&servers, &status.nodes).await);
-    nodes::note_drained(&mut node_results, &node_facts::drained_nodes(&servers).await);
+    nodes::add_drains(&mut node_results, &node_facts::list_nodes(&servers).await, jiff::Timestamp::now().as_second());
     nodes::add_resolution(&mut node_results, expected.as_ref(), &dataplanes);
     nodes::add_path_failures(&mut node_results, &tests);
     sections.extend(nodes::sections(&node_results));
-    if let Some(advice) = crate::client::installation::moved_server_advice().filter(|_| global.config.is_none()) {
+    if let Some(advice) = installation::moved_server_advice().filter(|_| global.config.is_none()) {
         let finding = Finding::wrong("this host's server cannot run", advice).with_topic(topic::MEMBERS);
         sections.insert(0, Section::new("this host", vec![finding]));
     }

@@ -9,8 +9,10 @@ use crate::client::diagnosis::check::addresses::{PROBING_POLL_INTERVAL, PROBING_
 use crate::client::diagnosis::check::node_facts::{PROGRAMMED_TIMEOUT, judge_exposure, test_paths};
 use crate::client::diagnosis::exposure::{self, Exposure, is_exposed};
 use crate::client::diagnosis::findings::{Finding, Level, TextOrJson, any_wrong};
+use crate::client::diagnosis::health::Health;
 use crate::client::diagnosis::policy;
 use crate::client::diagnosis::why::nodes::outage;
+use crate::client::diagnosis::why::verdict;
 use crate::client::diagnosis::why::{Diagnosis, ServiceFacts, diagnose_missing_quorum, diagnose_service};
 use crate::client::failure::Failure;
 use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
@@ -29,6 +31,7 @@ use fairlead_proto::v1::{
     PolicyTarget, ResolveQuery, Service, TrafficReport,
 };
 use serde_json::{Value, json};
+use std::io::IsTerminal as _;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -280,7 +283,13 @@ fn render_text(facts: &ServiceFacts, diagnosis: &Diagnosis) -> String {
     for finding in &diagnosis.findings {
         text.push_str(&finding.render(false));
     }
-    text.push_str(&format!("Next: {}\n", escape_line(&diagnosis.next_command)));
+    let verdict = verdict::judge(facts, &diagnosis.findings);
+    text.push_str(&format!("Verdict: {}\n", escape_line(&verdict.text)));
+    // Scripts always get this line. A person needs no next step for a Service that works.
+    let is_well = verdict.health == Health::Healthy && !any_wrong(diagnosis.findings.iter());
+    if !(is_well && std::io::stdout().is_terminal()) {
+        text.push_str(&format!("Next: {}\n", escape_line(&diagnosis.next_command)));
+    }
     text
 }
 
@@ -292,6 +301,7 @@ fn to_json(facts: &ServiceFacts, diagnosis: &Diagnosis) -> Value {
         "trafficTested": facts.paths.as_ref().is_some_and(|tests| tests.was_tested(&facts.path())),
         "exposure": facts.exposure.as_ref().map(|exposure| exposure.to_json(&facts.path())),
         "findings": diagnosis.findings.iter().map(|finding| finding.to_json()).collect::<Vec<_>>(),
+        "verdict": verdict::judge(facts, &diagnosis.findings).text,
         "next": diagnosis.next_command,
     })
 }

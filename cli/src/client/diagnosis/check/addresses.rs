@@ -55,7 +55,7 @@ fn check_services(services: &[&Service]) -> Vec<Finding> {
     let groups = [
         (conflicting, "an address that another machine uses", wrong),
         (unannounced, "an address that no node announces", wrong),
-        (pending, "a pending address", |text| Finding::warn(text, HINT)),
+        (pending, "a pending address", |text| Finding::problem(text, HINT)),
         (unserved, "no address, because no address pool applies", |text| Finding::note(text)),
     ];
     let mut findings = Vec::new();

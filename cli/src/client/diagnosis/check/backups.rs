@@ -31,7 +31,7 @@ pub fn evaluate(members: &[MemberStatus]) -> Option<Finding> {
             "no server saves backups",
             "on a server, run `fairlead join` without arguments, or set backup-dir in /etc/fairlead/server.toml",
         ),
-        Some((member, backups)) => Finding::warn(
+        Some((member, backups)) => Finding::problem(
             "no server has a recent backup",
             format!("check {} on {}, and the server's log", backups.directory, member.name),
         ),

@@ -115,7 +115,7 @@ fn check_member(member: &MemberStatus, highest_index: u64) -> Finding {
         } else {
             format!(
                 "check that {name} is switched on, still has the address {}, and that no firewall blocks that port; if \
-                 it is gone for good, run `fairlead member remove {name}`",
+                 it is gone for good, run `fairlead delete host {name}`",
                 member.peer_address
             )
         };
@@ -278,21 +278,26 @@ fn check_certificates(cluster: &ClusterFacts) -> Vec<Finding> {
             }
         }
     }
-    let nodes = cluster.status.nodes.iter().filter(|node| node.certificate_ends_s > 0);
-    let node_certificate = |node: &NodeProgress| CertificateValidity {
-        subject: format!("node {}", node.name),
-        is_ca: false,
-        not_before_s: 0,
-        not_after_s: i64::try_from(node.certificate_ends_s).unwrap_or(i64::MAX),
-    };
-    findings.extend(nodes.map(|node| check_expiry(&node_certificate(node), now)));
+    findings.extend(node_certificates(&cluster.status).map(|validity| check_expiry(&validity, now)));
     if findings.is_empty() {
         findings.push(Finding::note("no certificates: the cluster runs without TLS (--insecure)"));
     }
     findings
 }
 
-fn check_expiry(validity: &CertificateValidity, now_s: i64) -> Finding {
+/// Returns the certificates that the agents have reported.
+pub fn node_certificates(status: &StatusResponse) -> impl Iterator<Item = CertificateValidity> {
+    let certificate = |node: &NodeProgress| CertificateValidity {
+        subject: format!("node {}", node.name),
+        is_ca: false,
+        not_before_s: 0,
+        not_after_s: i64::try_from(node.certificate_ends_s).unwrap_or(i64::MAX),
+    };
+    status.nodes.iter().filter(|node| node.certificate_ends_s > 0).map(certificate)
+}
+
+/// Checks how long a certificate is still valid.
+pub fn check_expiry(validity: &CertificateValidity, now_s: i64) -> Finding {
     let remaining_s = validity.not_after_s.saturating_sub(now_s);
     let warning_threshold_s = match (validity.is_ca, validity.not_before_s) {
         (true, _) => CA_EXPIRY_WARNING_S,
@@ -310,7 +315,9 @@ fn check_expiry(validity: &CertificateValidity, now_s: i64) -> Finding {
     let text = format!("{}: expires in {}", validity.subject, format_millis(remaining_s.saturating_mul(1_000)));
     match remaining_s {
         ..=0 => Finding::wrong(format!("{}: expired", validity.subject), hint).with_topic(topic::CERTIFICATES),
-        remaining_s if remaining_s <= warning_threshold_s => Finding::warn(text, hint).with_topic(topic::CERTIFICATES),
+        remaining_s if remaining_s <= warning_threshold_s => {
+            Finding::problem(text, hint).with_topic(topic::CERTIFICATES)
+        }
         _ => Finding::ok(text),
     }
 }

@@ -19,6 +19,8 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 /// Timeout for a request to one server.
 const SERVER_TIMEOUT: Duration = Duration::from_secs(5);
+/// The same for a server that the others cannot reach. If it runs, its status takes a second for the same reason.
+const UNREACHABLE_SERVER_TIMEOUT: Duration = Duration::from_secs(2);
 /// Timeout for a DNS query to one server.
 const DNS_TIMEOUT: Duration = Duration::from_secs(2);
 /// How often to fetch the status again while the members' digests differ.
@@ -56,10 +58,7 @@ pub async fn collect(
     let addressable = status.members.iter().filter(|member| !member.grpc_address.is_empty());
     let queries = addressable.map(|member| query_server(servers, member, &status.cluster_domain));
     let server_facts = futures::future::join_all(queries).await;
-    let client_certificate = global.target()?.credentials.and_then(|credentials| {
-        let not_after_s = tls::not_after(&credentials.certificate)?;
-        Some(CertificateValidity { subject: "this client".to_owned(), is_ca: false, not_before_s: 0, not_after_s })
-    });
+    let client_certificate = client_certificate(global)?;
     let now_s = now_ms() / 1_000;
     let history_request = HistoryRequest { limit: MAX_EVENTS, ..HistoryRequest::default() };
     let (tokens, history) =
@@ -74,6 +73,28 @@ pub async fn collect(
         now_s,
         status,
     })
+}
+
+/// Returns the validity of the certificate that this command uses, if any.
+///
+/// # Errors
+/// Fails if the client configuration is unusable.
+pub fn client_certificate(global: &GlobalOptions) -> Result<Option<CertificateValidity>, Failure> {
+    Ok(global.target()?.credentials.and_then(|credentials| {
+        let not_after_s = tls::not_after(&credentials.certificate)?;
+        Some(CertificateValidity { subject: "this client".to_owned(), is_ca: false, not_before_s: 0, not_after_s })
+    }))
+}
+
+/// Lists the certificates of one server, and the CAs.
+pub async fn list_certificates(server: &ServerPool) -> Result<Vec<CertificateValidity>, String> {
+    let list = async |mut client: Client, request| client.certificates(request).await;
+    match server.access(CertificatesRequest {}, list).await {
+        Ok(response) => Ok(response.certificates.iter().filter_map(parse_certificate_status).collect()),
+        // A server without TLS answers FAILED_PRECONDITION.
+        Err(failure) if failure.is_conflict() => Ok(Vec::new()),
+        Err(failure) => Err(failure.text()),
+    }
 }
 
 /// Lists the join tokens. Asks for the permission first, because a denied request is written to the audit log.
@@ -148,26 +169,18 @@ fn measure_skew(before: i64, after: i64, status: &StatusResponse) -> Option<Cloc
 
 /// Queries one member directly for its clock, certificates and DNS serial.
 async fn query_server(servers: &ServerPool, member: &MemberStatus, domain: &str) -> ServerFacts {
-    let direct = servers.for_server(&member.grpc_address, SERVER_TIMEOUT);
+    let timeout = if member.error.is_empty() { SERVER_TIMEOUT } else { UNREACHABLE_SERVER_TIMEOUT };
+    let direct = servers.for_server(&member.grpc_address, timeout);
     let clock = async {
         let before = now_ms();
         let status = direct.status().await.map_err(|failure| failure.text())?;
         measure_skew(before, now_ms(), &status).ok_or_else(|| "the server did not report its time".to_owned())
     };
-    let certificates = async {
-        let list = async |mut client: Client, request| client.certificates(request).await;
-        match direct.access(CertificatesRequest {}, list).await {
-            Ok(response) => Ok(response.certificates.iter().filter_map(parse_certificate_status).collect()),
-            // A server without TLS answers FAILED_PRECONDITION.
-            Err(failure) if failure.is_conflict() => Ok(Vec::new()),
-            Err(failure) => Err(failure.text()),
-        }
-    };
     let dns = async {
         let has_address = !member.dns_address.is_empty();
         if has_address { Some(query_soa_serial(&member.dns_address, domain).await) } else { None }
     };
-    let (clock, certificates, dns) = tokio::join!(clock, certificates, dns);
+    let (clock, certificates, dns) = tokio::join!(clock, list_certificates(&direct), dns);
     ServerFacts { name: member.name.clone(), clock, certificates, dns }
 }
 

@@ -3,14 +3,25 @@
 use super::{Section, summarize, topic};
 use crate::client::diagnosis::check::resolution::format_addresses;
 use crate::client::diagnosis::findings::{Finding, Level};
-use crate::client::plural::counted;
+use crate::client::plural::{counted, counted_as};
 
 /// How the name of a node's section begins.
 const NODE_PREFIX: &str = "node ";
 
 pub fn render(sections: &[Section]) -> String {
     let body = render_lost_quorum(sections).unwrap_or_else(|| render_areas(sections));
-    body + &summarize(sections).replace('\n', " To see every check, pass --all.\n")
+    format!("{body}{} To see every check, pass --all.\n", conclude(sections))
+}
+
+/// Like the summary for scripts, but does not call all well while `status` reports a problem.
+fn conclude(sections: &[Section]) -> String {
+    let summary = summarize(sections).trim_end().to_owned();
+    let problems = sections.iter().flat_map(|section| &section.findings).filter(|it| it.is_problem()).count();
+    if problems > 0 && summary.starts_with("All is well") {
+        format!("{} attention.", counted_as(problems, "problem needs", "problems need"))
+    } else {
+        summary
+    }
 }
 
 /// Without a quorum most checks fail, so only those of the members are shown.
@@ -44,10 +55,13 @@ fn render_areas(sections: &[Section]) -> String {
         text += &render_advice(section);
         text.push('\n');
     }
-    let mut nodes = Vec::new();
+    let (mut nodes, mut advice) = (Vec::new(), String::new());
     for section in healthy {
         match section.name.strip_prefix(NODE_PREFIX) {
-            Some(node) => nodes.push(node),
+            Some(node) => {
+                nodes.push(node);
+                advice += &render_advice(section);
+            }
             None => {
                 text += &describe_healthy(section).render(false);
                 text += &render_advice(section);
@@ -58,7 +72,7 @@ fn render_areas(sections: &[Section]) -> String {
         let noun = if nodes.len() == 1 { "node" } else { "nodes" };
         text += &Finding::ok(format!("{noun} {}", format_addresses(nodes.iter()))).render(false);
     }
-    text
+    text + &advice
 }
 
 fn render_advice(section: &Section) -> String {
@@ -94,6 +108,16 @@ mod tests {
         let expected =
             "cluster\n  [wrong] no quorum\n  [wrong] n2 is down\n  [note]  2 further findings may follow from that\n";
         assert!(text.starts_with(expected), "{text}");
+    }
+
+    #[test]
+    fn all_is_not_well_with_a_failed_copy_or_a_service_that_is_down() {
+        use crate::client::diagnosis::findings::Impact;
+        let conclusion = |finding| conclude(&[Section::new("workloads", vec![finding])]);
+        assert_eq!(conclusion(Finding::warn("old", "")), "All is well, with 1 warning.");
+        assert_eq!(conclusion(Finding::problem("failed", "")), "1 problem needs attention.");
+        let outage = Finding { impact: Impact::Outage, ..Finding::unexamined("no endpoint", "") };
+        assert!(conclusion(outage).contains("a Service is down"));
     }
 
     #[test]

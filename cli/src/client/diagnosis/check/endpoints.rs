@@ -1,7 +1,7 @@
 //! Finds the Services that have no ready endpoint. Pure.
 
 use crate::client::diagnosis::check::{Section, topic};
-use crate::client::diagnosis::findings::Finding;
+use crate::client::diagnosis::findings::{Finding, Impact};
 use crate::client::diagnosis::paths::{bounded, service_path};
 use crate::client::plural::counted_as;
 use fairlead_agent::plan::internal::EndpointState;
@@ -80,8 +80,8 @@ fn check_services(services: &[Service], backends: &BackendsByService) -> Vec<Fin
         Some(finding(text, hint).with_details(bounded(paths, MAX_LISTED)).with_topic(topic::ENDPOINTS))
     };
     let unready = report(Backends::Unready, "no ready endpoint, although there are backends", Finding::wrong);
-    let absent = "no ready endpoint and no backend in service, so that traffic was not tested";
-    let absent = report(Backends::Absent, absent, Finding::unexamined);
+    let outage = |text, hint| Finding { impact: Impact::Outage, ..Finding::unexamined(text, hint) };
+    let absent = report(Backends::Absent, "no ready endpoint and no backend in service", outage);
     let ready = services_with(Backends::Ready, services, backends).count();
     let ready = (ready > 0)
         .then(|| Finding::ok(format!("{} a ready endpoint", counted_as(ready, "Service has", "Services have"))));

@@ -10,7 +10,9 @@ pub mod cluster;
 pub mod cluster_facts;
 pub mod compact;
 pub mod conditions;
+pub mod drains;
 pub mod endpoints;
+pub mod explanations;
 pub mod host;
 pub mod host_facts;
 pub mod node_facts;
@@ -20,8 +22,9 @@ pub mod overlaps;
 pub mod resolution;
 pub mod service_facts;
 pub mod timing;
+pub mod versions;
 
-use crate::client::diagnosis::findings::{Finding, Level};
+use crate::client::diagnosis::findings::{Finding, Impact, Level};
 use serde_json::{Value, json};
 
 /// Declares a constant for each section of CHECKS.md, and the list of all of them.
@@ -145,8 +148,11 @@ pub fn render_sections(sections: &[Section]) -> String {
 
 /// Returns the last line of the report.
 fn summarize(sections: &[Section]) -> String {
-    let incomplete = sections.iter().flat_map(|section| &section.findings).filter(|item| item.incomplete).count();
+    let findings = || sections.iter().flat_map(|section| &section.findings);
+    let incomplete = findings().filter(|finding| finding.incomplete).count();
+    let has_outage = findings().any(|finding| finding.impact == Impact::Outage);
     match (count_findings(sections, Level::Wrong), count_findings(sections, Level::Warn)) {
+        (0, _) if has_outage => "No check failed, but a Service is down: it has no ready endpoint.\n".to_owned(),
         (0, _) if incomplete > 0 => format!("No check failed, but {incomplete} could not be completed.\n"),
         (0, 0) => "All is well.\n".to_owned(),
         (0, 1) => "All is well, with 1 warning.\n".to_owned(),

@@ -8,13 +8,13 @@ use crate::client::diagnosis::exposure::{self, Exposure};
 use crate::client::diagnosis::paths::{self, PathTests};
 use crate::client::diagnosis::why::nodes::outage;
 use crate::client::failure::Failure;
-use fairlead_proto::model::annotations::DRAIN;
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key};
 use fairlead_proto::v1::{
-    DataplaneRequest, GetRequest, Kind, ListRequest, NodeDataplane, NodeProgress, Object, OutsideDnsQuery,
+    DataplaneRequest, GetRequest, Kind, ListRequest, Node, NodeDataplane, NodeProgress, Object, OutsideDnsQuery,
     ResolveQuery, Service,
 };
 use fairlead_server::machine::derive::AGENT_NOT_RESPONDING;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -97,10 +97,9 @@ pub async fn responding_hosts(servers: &ServerPool, nodes: &[NodeProgress]) -> V
     futures::future::join_all(nodes.iter().filter(|node| !node.live).map(get)).await.into_iter().flatten().collect()
 }
 
-/// Returns the nodes that are drained. A user who may not list Nodes gets none.
-pub async fn drained_nodes(servers: &ServerPool) -> Vec<String> {
+/// Returns the Nodes by name. A user who may not list them gets none.
+pub async fn list_nodes(servers: &ServerPool) -> BTreeMap<String, Node> {
     let request = ListRequest { kind: Kind::Node.into(), ..ListRequest::default() };
-    let nodes = servers.list(request).await.map(|response| response.items).unwrap_or_default();
-    let drained = nodes.iter().map(Object::metadata).filter(|metadata| metadata.annotations.contains_key(DRAIN));
-    drained.map(|metadata| metadata.name.clone()).collect()
+    let objects = servers.list(request).await.map(|response| response.items).unwrap_or_default();
+    objects.iter().filter_map(|object| Some((object.metadata().name.clone(), object.as_node()?.clone()))).collect()
 }

@@ -2,13 +2,14 @@
 
 use crate::client::diagnosis::check::outside_dns;
 use crate::client::diagnosis::check::resolution::{self, Expected};
-use crate::client::diagnosis::check::{Section, conditions, topic};
+use crate::client::diagnosis::check::{Section, conditions, drains, topic};
 use crate::client::diagnosis::findings::{Finding, any_wrong};
 use crate::client::diagnosis::paths::PathTests;
 use crate::client::plural::{counted, counted_as};
 use crate::options::duration::format_millis;
-use fairlead_proto::v1::{Ejection, NodeDataplane, NodeProgress, StatusResponse, WorkloadReport};
+use fairlead_proto::v1::{Ejection, Node, NodeDataplane, NodeProgress, StatusResponse, WorkloadReport};
 use serde_json::{Value, json};
+use std::collections::BTreeMap;
 
 /// Maximum number of differences or workload problems listed for one node.
 const MAX_LISTED_DETAILS: usize = 5;
@@ -116,7 +117,7 @@ fn describe_agent_remedy(node: &str) -> String {
 }
 
 fn describe_host_remedy(node: &str) -> String {
-    format!("check that {node} is switched on and connected; if it is gone for good, run `fairlead delete node {node}`")
+    format!("check that {node} is switched on and connected; if it is gone for good, run `fairlead delete host {node}`")
 }
 
 /// Corrects the hints for the nodes without a lease whose hosts are known to respond.
@@ -129,11 +130,10 @@ pub fn note_responding_hosts(evaluated: &mut [NodeFindings], responding: &[Strin
     }
 }
 
-/// Adds a note for each of the `drained` nodes, because a drain is easily forgotten.
-pub fn note_drained(evaluated: &mut [NodeFindings], drained: &[String]) {
-    for entry in evaluated.iter_mut().filter(|entry| drained.contains(&entry.node)) {
-        let undo = format!("fairlead drain node {} --undo", entry.node);
-        entry.findings.push(Finding::note(format!("drained: its pods get no traffic until `{undo}`")));
+/// Adds a finding for each of the `objects` that is drained, because a drain is easily forgotten.
+pub fn add_drains(evaluated: &mut [NodeFindings], objects: &BTreeMap<String, Node>, now_s: i64) {
+    for entry in evaluated {
+        entry.findings.extend(objects.get(&entry.node).and_then(|node| drains::evaluate(node, now_s)));
     }
 }
 

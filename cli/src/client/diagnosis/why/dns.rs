@@ -33,7 +33,8 @@ pub fn check_dns(facts: &ServiceFacts, spec: &ServiceSpec) -> Vec<Finding> {
     }
     groups.sort_by_key(|(finding, _)| (finding.level != Level::Wrong, finding.level != Level::Warn));
     let omitted = groups.len().saturating_sub(MAX_RESULTS);
-    let mut findings = vec![Finding::note(describe_expectation(facts, &expected))];
+    let is_met = !groups.is_empty() && groups.iter().all(|(finding, _)| finding.level == Level::Ok);
+    let mut findings = vec![describe_expectation(facts, &expected, is_met)];
     findings.extend(groups.into_iter().take(MAX_RESULTS).map(|(finding, nodes)| attribute(finding, &nodes)));
     findings.extend((omitted > 0).then(|| {
         Finding::note(format!("DNS: {} not shown", counted_as(omitted, "more result is", "more results are")))
@@ -57,16 +58,20 @@ fn endpoint_list(record: Option<&Endpoints>) -> &[Endpoint] {
     record.map_or(&[], |record| record.endpoints.as_slice())
 }
 
-fn describe_expectation(facts: &ServiceFacts, expected: &Expected) -> String {
+/// Says what the name should resolve to, or that it does if the expectation `is_met` on every node.
+fn describe_expectation(facts: &ServiceFacts, expected: &Expected, is_met: bool) -> Finding {
     let domain = if facts.domain.is_empty() { "cluster.local" } else { &facts.domain };
     let name = format!("{}.{}.svc.{domain}", facts.name, facts.namespace);
     match expected {
-        Expected::Alias { target, .. } => format!("DNS: {name} is a CNAME for {target}"),
+        Expected::Alias { target, .. } => Finding::note(format!("DNS: {name} is a CNAME for {target}")),
         Expected::Addresses { allowed, .. } if allowed.is_empty() => {
-            format!("DNS: {name} has no addresses until an endpoint is ready")
+            Finding::note(format!("DNS: {name} has no addresses until an endpoint is ready"))
+        }
+        Expected::Addresses { allowed, .. } if is_met => {
+            Finding::ok(format!("DNS: {name} resolves to {}", format_addresses(allowed.iter())))
         }
         Expected::Addresses { allowed, .. } => {
-            format!("DNS: {name} should resolve to {}", format_addresses(allowed.iter()))
+            Finding::note(format!("DNS: {name} should resolve to {}", format_addresses(allowed.iter())))
         }
     }
 }

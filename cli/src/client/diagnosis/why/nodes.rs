@@ -2,7 +2,7 @@
 
 use super::ServiceFacts;
 use super::hosts::format_node_names;
-use crate::client::diagnosis::findings::Finding;
+use crate::client::diagnosis::findings::{Finding, Impact};
 use crate::client::plural::counted;
 use fairlead_proto::model::host::affects;
 use fairlead_proto::v1::{HostConditionState, Node, NodeProgress};
@@ -16,10 +16,13 @@ pub(super) fn check_nodes(facts: &ServiceFacts, revision: u64) -> Finding {
     if count == 0 {
         return Finding::wrong("no node has an agent, so the Service is not programmed anywhere", CHECK_COMMAND);
     }
-    let problems: Vec<String> = facts.nodes.iter().filter_map(|node| describe_problem(facts, node, revision)).collect();
+    let troubled = facts.nodes.iter().filter_map(|node| Some((node, describe_problem(facts, node, revision)?)));
+    let (troubled, problems): (Vec<&NodeProgress>, Vec<String>) = troubled.unzip();
     if !problems.is_empty() {
         let text = format!("{} of {count} nodes may not be serving the Service correctly", problems.len());
-        return Finding::wrong(text, CHECK_COMMAND).with_details(problems);
+        let are_only_off = troubled.len() < count && troubled.iter().all(|node| is_off(facts, node));
+        let impact = if are_only_off { Impact::HostsOff } else { Impact::ByLevel };
+        return Finding { impact, ..Finding::wrong(text, CHECK_COMMAND).with_details(problems) };
     }
     let pending = count - count_programmed(facts, revision);
     if pending > 0 {
@@ -34,6 +37,11 @@ pub(super) fn check_nodes(facts: &ServiceFacts, revision: u64) -> Finding {
     } else {
         Finding::ok(text).with_details(vec![format!("drift was not examined on {}", format_node_names(&unexamined))])
     }
+}
+
+/// Returns whether a node's host is known to be unreachable or shut down.
+pub fn is_off(facts: &ServiceFacts, node: &NodeProgress) -> bool {
+    !node.live && matches!(facts.outages.get(&node.name).map(String::as_str), Some(HOST_UNREACHABLE | NODE_SHUTDOWN))
 }
 
 /// Returns the number of nodes.
