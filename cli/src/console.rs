@@ -1,9 +1,11 @@
 //! Standard output and standard error of every command: printing that survives a closed pipe, and the status line.
 //!
 //! Invariant: only [`write_exact`] passes on control characters other than line feeds and tabs, and never to a terminal.
+//! [`write_styled`] adds its own, but passes on none.
 //!
 //! The macros below replace the standard ones in the whole crate, because those panic when the reader has gone.
 
+use crate::styled;
 use fairlead_proto::lock::MutexExt as _;
 use std::borrow::Cow;
 use std::fmt::Arguments;
@@ -87,6 +89,20 @@ pub fn write_exact(stream: impl Write + IsTerminal, text: &str) -> std::io::Resu
     if stream.is_terminal() { write(stream, text) } else { write_unescaped(stream, text) }
 }
 
+/// Writes `lines`, in colour if the stream is a terminal that has it and `NO_COLOR` is unset or empty.
+///
+/// # Errors
+/// Fails if the stream cannot be written.
+pub fn write_styled(stream: impl Write + IsTerminal, lines: &[styled::Line]) -> std::io::Result<()> {
+    let is_declined = std::env::var_os("NO_COLOR").is_some_and(|value| !value.is_empty());
+    let has_color = stream.is_terminal() && !is_declined && !is_dumb_terminal();
+    write_unescaped(stream, &styled::render(lines, has_color))
+}
+
+fn is_dumb_terminal() -> bool {
+    std::env::var_os("TERM").is_some_and(|name| name == "dumb")
+}
+
 fn write_unescaped(mut stream: impl Write + IsTerminal, text: &str) -> std::io::Result<()> {
     let status = STATUS.locked().clone();
     if !status.is_empty() {
@@ -103,7 +119,7 @@ fn write_unescaped(mut stream: impl Write + IsTerminal, text: &str) -> std::io::
 
 /// Returns true if standard error is a terminal that can redraw a line.
 pub fn can_show_status() -> bool {
-    std::io::stderr().is_terminal() && std::env::var_os("TERM").is_none_or(|name| name != "dumb")
+    std::io::stderr().is_terminal() && !is_dumb_terminal()
 }
 
 /// Replaces the status line, or erases it if `text` is empty. Call it only if [`can_show_status`].

@@ -12,6 +12,7 @@ mod help;
 mod host_dns;
 mod man;
 mod options;
+mod styled;
 mod system;
 mod telemetry;
 

@@ -467,7 +467,7 @@ fn objects_client(channel: InterceptedChannel) -> ObjectsClient<InterceptedChann
         .max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 
-fn cluster_client(channel: InterceptedChannel) -> ClusterClient<InterceptedChannel> {
+pub(super) fn cluster_client(channel: InterceptedChannel) -> ClusterClient<InterceptedChannel> {
     ClusterClient::new(channel)
         .max_decoding_message_size(MAX_MESSAGE_BYTES)
         .max_encoding_message_size(MAX_MESSAGE_BYTES)

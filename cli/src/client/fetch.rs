@@ -3,6 +3,7 @@
 //! EndpointSlices include both the stored ones and those rendered from Endpoints.
 
 use crate::client::Session;
+use crate::client::connect::ServerPool;
 use crate::client::failure::Failure;
 use crate::client::files::Files;
 use crate::client::kinds::Resource;
@@ -41,6 +42,33 @@ pub struct Selection {
     pub objects: Vec<DisplayObject>,
     /// One error for each name or manifest that failed.
     pub failures: Vec<Failure>,
+}
+
+impl ServerPool {
+    /// Lists all objects of a kind in `namespace`, or in all namespaces if that is empty.
+    ///
+    /// # Errors
+    /// Fails if a request is rejected or no server responds in time.
+    pub async fn list_all(&self, kind: Kind, namespace: &str) -> Result<Vec<Object>, Failure> {
+        let (namespace, limit) = (namespace.to_owned(), DEFAULT_CHUNK_SIZE);
+        self.list_pages(ListRequest { kind: kind.into(), namespace, limit, ..ListRequest::default() }).await
+    }
+
+    /// Lists every page of objects.
+    ///
+    /// # Errors
+    /// Fails if a request is rejected or no server responds in time.
+    pub async fn list_pages(&self, mut request: ListRequest) -> Result<Vec<Object>, Failure> {
+        let mut objects = Vec::new();
+        loop {
+            let page = self.list(request.clone()).await?;
+            objects.extend(page.items);
+            if page.continue_token.is_empty() {
+                return Ok(objects);
+            }
+            request.continue_token = page.continue_token;
+        }
+    }
 }
 
 impl Session {
@@ -131,15 +159,7 @@ impl Session {
             ..ListRequest::default()
         };
         (request.label_selector, request.field_selector) = (filter.labels.clone(), filter.fields.clone());
-        let mut objects = Vec::new();
-        loop {
-            let page = self.servers.list(request.clone()).await?;
-            objects.extend(page.items);
-            if page.continue_token.is_empty() {
-                return Ok(objects);
-            }
-            request.continue_token = page.continue_token;
-        }
+        self.servers.list_pages(request).await
     }
 
     /// Returns recent events, oldest first, optionally only those for `key`.

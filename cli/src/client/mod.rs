@@ -25,11 +25,13 @@ mod known_servers;
 mod local;
 mod member_cache;
 mod output;
+pub mod overview;
 mod plural;
 mod policy;
 mod programmed;
 mod progress;
 mod quorum;
+mod quorum_search;
 mod retry;
 mod revisions;
 mod scope;
@@ -126,7 +128,7 @@ pub enum Verb {
     Version(about::VersionArgs),
     /// Print a shell completion script
     Completion(about::CompletionArgs),
-    /// Show the status of cluster members and nodes
+    /// Show whether all is well: the problems, the hosts and the Services
     Status(status::StatusArgs),
     /// Show the connections to Services, live: the failing ones first, and then the busiest
     Top(verbs::top::TopArgs),

@@ -9,6 +9,7 @@ pub mod check;
 pub mod connection;
 mod endpoints;
 pub mod objects;
+pub mod overview;
 pub mod status;
 pub mod why;
 

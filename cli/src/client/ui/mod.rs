@@ -10,8 +10,8 @@
 
 mod access;
 mod browser;
-mod model;
-mod route;
+pub mod model;
+pub mod route;
 mod server;
 mod shared;
 mod sync;

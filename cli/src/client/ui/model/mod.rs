@@ -1,9 +1,10 @@
-//! Everything that the pages show, and the findings derived from it. Pure.
+//! Everything that the pages and `status` show, and the findings derived from it. Pure.
 
 pub mod freshness;
 mod labels;
 pub mod nodes;
 pub mod objects;
+pub mod restarts;
 pub mod scope;
 pub mod services;
 #[cfg(test)]
@@ -12,13 +13,13 @@ pub mod traffic;
 
 use super::route::Page;
 use crate::client::diagnosis::check::resolution::Expected;
-use crate::client::diagnosis::check::{Section, cluster};
+use crate::client::diagnosis::check::{Section, cluster, versions};
 use crate::client::diagnosis::exposure::Exposure;
 use crate::client::diagnosis::findings::Finding;
 use crate::client::diagnosis::paths::PathTests;
 use crate::client::revisions::Revision;
 use crate::client::verbs::status::describe_missing_quorum;
-use fairlead_proto::v1::{HistoryEvent, NodeDataplane, StatusResponse, WaitProgrammedResponse};
+use fairlead_proto::v1::{HistoryEvent, NodeDataplane, StatusResponse, TrafficReport, WaitProgrammedResponse};
 use freshness::{Connection, Freshness};
 use objects::Objects;
 use scope::Scope;
@@ -58,6 +59,10 @@ pub struct Model {
     pub traffic: BTreeMap<Page, ServiceTraffic>,
     /// The last minute's connections by namespace and Service, while a page lists Services.
     pub totals: BTreeMap<String, BTreeMap<String, fairlead_proto::v1::TrafficFigures>>,
+    /// The restarts that are under way.
+    pub restarts: restarts::Restarts,
+    /// The version of this program, if this is one of the cluster's hosts.
+    pub installed_version: Option<&'static str>,
 }
 
 /// The results of queries that cannot be watched. Each is absent while no page needs it, and after it has failed.
@@ -131,6 +136,22 @@ impl Model {
         (self.status, self.status_at) = (Some(status), now);
     }
 
+    /// Stores the agents' responses to a query for ejections. Those in `known` that are missing are not connected.
+    pub fn set_agents(&mut self, known: Vec<String>, responses: Vec<NodeDataplane>) {
+        let mut agents: BTreeMap<_, _> = known.into_iter().map(|name| (name, None)).collect();
+        agents.extend(responses.into_iter().map(|agent| (agent.node.clone(), Some(agent))));
+        self.details.agents = Some(agents);
+    }
+
+    /// Stores the connections of all Services.
+    pub fn set_totals(&mut self, report: TrafficReport) {
+        self.totals.clear();
+        for port in report.ports {
+            let total = self.totals.entry(port.namespace).or_default().entry(port.service).or_default();
+            total.include(&port.figures.unwrap_or_default());
+        }
+    }
+
     /// Returns the status if it is current, which it can be without a quorum.
     pub fn current_status(&self, now: i64) -> Option<&StatusResponse> {
         let is_connected = !matches!(self.freshness.connection, Connection::Disconnected(_));
@@ -175,6 +196,8 @@ impl Model {
             self.status.iter().flat_map(|status| cluster::evaluate_status(status, &self.earlier_statuses));
         // Unlike the status, these are not refreshed during an outage.
         let queried = self.details.server_checks.iter().filter(|_| self.freshness.connection == Connection::Live);
-        from_status.chain(queried.flat_map(|checks| checks.sections.clone())).collect()
+        let outdated = self.status.as_ref().and_then(|status| versions::evaluate(status, self.installed_version));
+        let outdated = outdated.map(|finding| Section::new("versions", vec![finding]));
+        from_status.chain(outdated).chain(queried.flat_map(|checks| checks.sections.clone())).collect()
     }
 }

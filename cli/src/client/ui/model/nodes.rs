@@ -1,7 +1,7 @@
 //! Rates the nodes with the checks of `check`.
 
 use super::Model;
-use crate::client::diagnosis::check::{nodes, outside_dns, resolution};
+use crate::client::diagnosis::check::{drains, nodes, outside_dns, resolution};
 use crate::client::diagnosis::findings::{Finding, Level};
 use crate::client::diagnosis::health::Health;
 use fairlead_proto::v1::{DataplaneAnswer, NodeProgress};
@@ -12,6 +12,8 @@ pub struct NodeReport<'a> {
     pub progress: &'a NodeProgress,
     /// The agent responds, so its reports on its host and its pods are current.
     pub is_reporting: bool,
+    /// The agent is connected to no server, or has lost its lease.
+    pub is_silent: bool,
     /// The node's response to the last inspection.
     pub inspected: Option<&'a DataplaneAnswer>,
     /// The findings, in the order of the checks.
@@ -58,6 +60,8 @@ impl Model {
             findings.extend(resolution::evaluate(expected, response));
         }
         findings.extend(inspected.into_iter().flat_map(outside_dns::evaluate));
+        let now_s = self.status_at / 1_000;
+        findings.extend(self.objects.nodes.get(&node.name).and_then(|object| drains::evaluate(object, now_s)));
         let sample = self.details.sample.as_ref();
         findings.extend(match sample {
             Some(tests) => tests.node_failure(&node.name).or_else(|| tests.untested_nodes(std::slice::from_ref(node))),
@@ -65,6 +69,7 @@ impl Model {
         });
         let is_tested = agent.is_some() && sample.is_some_and(|tests| tests.proves_node(&node.name));
         let health = Health::of_node(&findings).min(if is_tested { Health::Healthy } else { Health::Unchecked });
-        NodeReport { progress: node, is_reporting, inspected, health, findings }
+        let is_silent = !node.live || matches!(dataplane, Some(None));
+        NodeReport { progress: node, is_reporting, is_silent, inspected, health, findings }
     }
 }

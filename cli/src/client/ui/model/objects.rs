@@ -5,11 +5,14 @@ use super::labels::{LabelIndex, Labels, Selectable, selects};
 use crate::client::diagnosis::health::Health;
 use crate::client::diagnosis::why::pods::pod_labels;
 use crate::client::diagnosis::why::{ServiceFacts, check_backends};
+use crate::client::diagnosis::workloads::selected_by;
 use crate::client::output::sorted_pairs;
 use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::manifest;
 use fairlead_proto::model::Key;
-use fairlead_proto::v1::{Endpoints, InactiveWorkload, Kind, Node, Object, Pod, Service, ServiceSpec, object};
+use fairlead_proto::v1::{
+    Endpoint, Endpoints, InactiveState, InactiveWorkload, Kind, Node, Object, Pod, Service, ServiceSpec, object,
+};
 use serde_json::Value;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
@@ -57,7 +60,7 @@ pub struct Summary {
     pub health: Health,
     /// The number of ready endpoints.
     pub ready: usize,
-    /// The number of endpoints.
+    /// The number of endpoints, and of units and containers that would be endpoints if they ran.
     pub total: usize,
     /// The revision of the latest change to the Service or its endpoints.
     pub revision: u64,
@@ -245,10 +248,16 @@ fn summarize(entry: &ServiceEntry, facts: &ServiceFacts) -> Summary {
     let labels = entry.service.metadata.iter().flat_map(|metadata| &metadata.labels).chain(&spec.selector);
     let mut words = vec![format!("{}/{}", facts.namespace, facts.name), spec.external_name.clone()];
     words.extend(addresses.cloned().chain(labels.map(|(key, value)| format!("{key}={value}"))));
+    let copies = selected_by(&entry.service, facts.inactive.iter().map(AsRef::as_ref));
+    let is_missing = |copy: &&&InactiveWorkload| {
+        let is_its_endpoint =
+            |endpoint: &Endpoint| endpoint.node_name == copy.node && endpoint.pod_name.starts_with(&copy.name);
+        copy.state() != InactiveState::Completed && !endpoints.iter().any(is_its_endpoint)
+    };
     Summary {
         health: Health::of_backends(&check_backends(facts)),
         ready: endpoints.iter().filter(|endpoint| EndpointState::of(endpoint).is_healthy()).count(),
-        total: endpoints.len(),
+        total: endpoints.len() + copies.iter().filter(is_missing).count(),
         revision: facts.revision(),
         search_text: words.join(" ").to_lowercase(),
     }

@@ -33,7 +33,7 @@ pub struct ServiceRow<'a> {
     /// The findings on the nodes.
     node_findings: Rc<[Finding]>,
     /// The first failure of its test connections, unless something else is worse.
-    traffic_failure: Option<Finding>,
+    pub traffic_failure: Option<Finding>,
 }
 
 /// The diagnosis on the page of a Service.

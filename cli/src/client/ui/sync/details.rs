@@ -134,13 +134,11 @@ impl Link<'_> {
         let known: Vec<String> =
             self.shared.model().status.iter().flat_map(|status| &status.nodes).map(|node| node.name.clone()).collect();
         let request = DataplaneRequest { only_ejections: true, ..DataplaneRequest::default() };
-        let agents = self.server.dataplane(request).await.ok().map(|response| {
-            let connected = by_node(response.nodes).into_iter().map(|(name, agent)| (name, Some(agent)));
-            let mut agents: BTreeMap<_, _> = known.into_iter().map(|name| (name, None)).collect();
-            agents.extend(connected);
-            agents
+        let response = self.server.dataplane(request).await;
+        self.shared.update(|model| match response {
+            Ok(response) => model.set_agents(known, response.nodes),
+            Err(_) => model.details.agents = None,
         });
-        self.shared.update(|model| model.details.agents = agents);
         EJECTIONS_INTERVAL
     }
 

@@ -17,6 +17,7 @@ use super::shared::{Shared, now_ms};
 use crate::client::Session;
 use crate::client::connect::ServerPool;
 use crate::client::failure::Failure;
+use crate::client::installation::installed_version;
 use crate::client::member_cache::Membership;
 use crate::options::GlobalOptions;
 use futures::StreamExt as _;
@@ -187,7 +188,9 @@ impl Link<'_> {
         if !permissions.watched().is_empty() {
             objects.set_inactive(self.server.inactive_workloads("").await.unwrap_or_default().workloads);
         }
+        let installed_version = status.as_ref().and_then(installed_version);
         self.shared.update(|model| {
+            model.installed_version = installed_version;
             (model.objects, model.details) = (objects, Details::default());
             model.scope.permissions = Some(permissions.clone());
             match status {

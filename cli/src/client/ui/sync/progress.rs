@@ -4,7 +4,10 @@ use super::Link;
 use crate::client::diagnosis::check::node_facts::PROGRAMMED_TIMEOUT;
 use crate::client::failure::Failure;
 use crate::client::ui::model::Model;
+use crate::client::ui::model::restarts::Restarts;
+use crate::client::ui::route::Page;
 use crate::client::ui::shared::now_ms;
+use fairlead_proto::v1::Kind;
 use std::convert::Infallible;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
@@ -60,12 +63,16 @@ impl Link<'_> {
         }
     }
 
-    /// Fetches the workloads that do not run repeatedly. Other tasks notice a server that fails.
+    /// Fetches the workloads that do not run, and the restarts, repeatedly. Other tasks notice a server that fails.
     pub(super) async fn poll_inactive_workloads(&self) -> Infallible {
         loop {
             sleep(STATUS_INTERVAL).await;
             if let Ok(inactive) = self.server.inactive_workloads("").await {
                 self.shared.update(|model| model.objects.set_inactive(inactive.workloads));
+            }
+            if self.shared.open_pages().contains(&Page::Overview) && self.shared.model().status.is_some() {
+                let leases = self.server.list_all(Kind::Lease, "").await.unwrap_or_default();
+                self.shared.update(|model| model.restarts = Restarts::from_leases(&leases, now_ms() / 1_000));
             }
         }
     }

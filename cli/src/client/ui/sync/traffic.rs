@@ -41,13 +41,7 @@ impl Link<'_> {
             }
             let request = GetTrafficRequest { window_seconds: MAX_WINDOW_SECONDS, ..GetTrafficRequest::default() };
             let report = self.server.traffic(request).await.unwrap_or_default();
-            self.shared.update(|model| {
-                model.totals.clear();
-                for port in report.ports {
-                    let total = model.totals.entry(port.namespace).or_default().entry(port.service).or_default();
-                    total.include(&port.figures.unwrap_or_default());
-                }
-            });
+            self.shared.update(|model| model.set_totals(report));
             tokio::time::sleep(LIST_INTERVAL).await;
         }
     }

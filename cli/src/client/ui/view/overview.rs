@@ -7,6 +7,7 @@ use crate::client::diagnosis::check::Section;
 use crate::client::diagnosis::check::timing::format_micros;
 use crate::client::diagnosis::findings::Level;
 use crate::client::diagnosis::health::Health;
+use crate::client::overview;
 use crate::client::ui::model::nodes::NodeReport;
 use crate::client::ui::route::Page;
 use crate::client::verbs::status::describe_missing_quorum;
@@ -20,6 +21,9 @@ pub fn render(context: &Context<'_>) -> Markup {
     sections.extend(model.workload_section());
     html! {
         h1 { "Overview" }
+        @if context.is_live() && model.status.is_some() {
+            p #verdict { (overview::judge(model, &nodes, &services, context.now / 1_000).verdict()) }
+        }
         (card("problems", "Problems", &problems::render(context, &sections, &nodes, &services)))
         (namespace_notice(context))
         (first_service_guide(context, &services))

@@ -1,57 +1,22 @@
-//! The `status` command: shows members, nodes and alarms as seen by one server. It works without a leader.
+//! The details of `status`: the members, nodes and alarms as one server sees them, as tables or JSON. Pure.
+//!
+//! Scripts rely on both forms.
 
+use super::describe_missing_quorum;
 use crate::client::diagnosis::check::timing::format_micros;
-use crate::client::failure::Failure;
 use crate::client::local::status::node_to_json;
-use crate::client::local::{self, LocalNode};
-use crate::client::output::{print, to_json_string, to_yaml_string};
 use crate::client::table::Aligner;
+use crate::client::verbs::members::TWO_VOTERS;
 use crate::console::escape_line;
-use crate::options::GlobalOptions;
 use crate::options::duration::format_millis;
-use clap::Args;
 use fairlead_proto::v1::{MemberStatus, StatusResponse};
 use serde_json::{Value, json};
 
 /// Number of hex digits of the state digest that the table shows.
 const DIGEST_PREFIX_LEN: usize = 12;
 
-/// Flags of `status`.
-#[derive(Args, Debug)]
-pub struct StatusArgs {
-    /// Output format: table, json or yaml
-    #[arg(short, long, default_value = "table")]
-    output: String,
-}
-
-type Renderer = fn(&Value) -> Result<String, Failure>;
-
-/// Runs `status`.
-///
-/// # Errors
-/// Fails if the output format is unknown or no server responds.
-pub async fn run(global: &GlobalOptions, args: &StatusArgs) -> Result<(), Failure> {
-    let render: Option<Renderer> = match args.output.as_str() {
-        "table" | "wide" | "" => None,
-        "json" => Some(to_json_string),
-        "yaml" => Some(to_yaml_string),
-        other => {
-            return Err(Failure::local(format!(
-                "unable to match a printer suitable for the output format {other:?}, allowed formats are: table,json,yaml"
-            )));
-        }
-    };
-    let (text, value) = if let Some(node) = LocalNode::open(global) {
-        local::status::fetch(&node).await?
-    } else {
-        let status = global.session()?.servers.status().await?;
-        (render_table(&status), to_json(&status))
-    };
-    print(&render.map_or(Ok(text), |render| render(&value))?)
-}
-
 /// Converts the status to the form that `-o json` prints. Scripts rely on its keys.
-pub(super) fn to_json(status: &StatusResponse) -> Value {
+pub fn to_json(status: &StatusResponse) -> Value {
     json!({
         "clusterId": status.cluster_id,
         "historyId": status.history_id,
@@ -66,19 +31,6 @@ pub(super) fn to_json(status: &StatusResponse) -> Value {
         "members": status.members.iter().map(member_to_json).collect::<Vec<_>>(),
         "nodes": status.nodes.iter().map(node_to_json).collect::<Vec<_>>(),
     })
-}
-
-/// Returns why the responding server has no quorum, or `None` if it has one.
-pub fn describe_missing_quorum(status: &StatusResponse) -> Option<String> {
-    let voters = || status.members.iter().filter(|member| member.voter);
-    let (total, reachable) = (voters().count(), voters().filter(|member| member.error.is_empty()).count());
-    let (server, needed) = (&status.server, total / 2 + 1);
-    // Count first: a leader that has lost its followers still calls itself the leader for a few seconds.
-    if reachable < needed {
-        return Some(format!("{server} reaches {reachable} of {total} voters and needs {needed}"));
-    }
-    let has_leader = status.members.iter().any(|member| member.leader);
-    (!has_leader).then(|| format!("{server} reaches {reachable} of {total} voters, but none of them is the leader"))
 }
 
 fn member_to_json(member: &MemberStatus) -> Value {
@@ -109,7 +61,7 @@ fn format_build(version: &str, commit: &str) -> String {
     if commit.is_empty() { version.to_owned() } else { format!("{version}+{commit}") }
 }
 
-fn render_table(status: &StatusResponse) -> String {
+pub(super) fn render_table(status: &StatusResponse) -> String {
     let mut text = format!(
         "Cluster {} at revision {}, machine version {} (reported by {}, version {})\n\n",
         status.cluster_id,
@@ -125,7 +77,7 @@ fn render_table(status: &StatusResponse) -> String {
         text.push_str(&format!("WARNING: no quorum: {reason}; it cannot serve writes or consistent reads\n\n"));
     }
     if status.members.iter().filter(|member| member.voter).count() == 2 {
-        text.push_str(&format!("WARNING: {}\n\n", super::members::TWO_VOTERS));
+        text.push_str(&format!("WARNING: {TWO_VOTERS}\n\n"));
     }
     let headers = [
         "MEMBER", "LEADER", "VOTER", "TERM", "APPLIED", "REVISION", "DIGEST", "ADDRESS", "RTT", "FSYNC", "VERSION",
