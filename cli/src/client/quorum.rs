@@ -2,7 +2,7 @@
 //!
 //! Invariant: it only adds to the failure's text, so an unknown outcome stays unknown and the exit code stays the same.
 
-use crate::client::failure::Failure;
+use crate::client::failure::{Failure, blames_quorum};
 use crate::client::verbs::status::describe_missing_quorum;
 use crate::options::GlobalOptions;
 use std::time::Duration;
@@ -10,13 +10,6 @@ use std::time::Duration;
 /// How long a failed command waits for the members' status. A server gives the others one second to respond.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const NEXT_STEP: &str = "hint: `fairlead status` shows which servers are down; Services keep working meanwhile";
-
-/// Returns true if a server's message names a missing quorum or leader. Servers have no code for that.
-pub fn is_blamed_in(message: &str) -> bool {
-    ["no quorum:", "no quorum confirmed", "no quorum has", "no leader is elected"]
-        .iter()
-        .any(|words| message.contains(words))
-}
 
 /// Returns the text of `failure`, between its cause and the next step if the quorum is to blame.
 pub async fn explain(global: &GlobalOptions, failure: &Failure) -> String {
@@ -34,7 +27,7 @@ async fn find_missing_quorum(global: &GlobalOptions) -> Option<String> {
 fn add_explanation(text: String, reason: Option<&str>) -> String {
     match reason {
         Some(reason) => format!("error: the servers have no quorum: {reason}\n{text}\n{NEXT_STEP}"),
-        None if is_blamed_in(&text) && !text.contains("would have no quorum") => format!("{text}\n{NEXT_STEP}"),
+        None if blames_quorum(&text) && !text.contains("would have no quorum") => format!("{text}\n{NEXT_STEP}"),
         None => text,
     }
 }

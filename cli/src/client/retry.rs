@@ -8,7 +8,6 @@ use crate::client::connect::{CONNECT_TIMEOUT, InterceptedChannel, NO_TIMEOUT, Se
 use crate::client::failure::{self, CONNECT_PREFIX, ConnectionCause, ConnectionError, Failure};
 use crate::client::known_servers::Server;
 use crate::client::member_cache::Membership;
-use crate::client::quorum;
 use fairlead_proto::error_chain::{chain, root_cause};
 use fairlead_proto::tls::SERVER_NAME;
 use fairlead_proto::v1::access_client::AccessClient;
@@ -134,7 +133,7 @@ impl ServerPool {
             };
             busy_servers.remove(&index);
             if let Attempt::Retryable(message) | Attempt::OutcomeUnknown(ConnectionError { message, .. }) = &attempt
-                && quorum::is_blamed_in(message)
+                && failure::blames_quorum(message)
             {
                 quorum_error = Some(message.clone());
             }

@@ -3,7 +3,7 @@
 //! It reads one server's own state, so that `why` gets as far as naming a lost quorum. The diagnosis reads everything again.
 
 use super::query::{self, Query};
-use super::{none_if_not_found, unfiltered};
+use super::{none_if_not_found, unfiltered, wait_for_missing_quorum};
 use crate::client::Session;
 use crate::client::diagnosis::findings::Finding;
 use crate::client::diagnosis::why::{Diagnosis, ServiceFacts};
@@ -38,7 +38,11 @@ pub(super) async fn find(global: &GlobalOptions, arguments: &[String]) -> Result
         let mut session = global.session()?;
         session.servers = session.servers.with_stale_reads();
         let query = query::parse(arguments, &session.namespace)?;
-        let directory = Directory::fetch(&session, &query).await?;
+        let directory = tokio::select! {
+            directory = Directory::fetch(&session, &query) => directory?,
+            // The diagnosis of the likeliest Service then reports the quorum.
+            _ = wait_for_missing_quorum(&session), if !query.services.is_empty() => Directory::default(),
+        };
         (query, directory)
     };
     let subject = directory.resolve(&query)?;
