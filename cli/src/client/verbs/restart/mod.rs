@@ -88,6 +88,11 @@ pub async fn run(args: &RestartArgs) -> anyhow::Result<()> {
         let Target::Unit(unit) = &target else { bail!("--before-stop needs a unit") };
         return before_stop::run(&state_dir, unit).await;
     }
+    if args.state_dir.is_none() && matches!(state_dir.try_exists(), Ok(false)) {
+        bail!(
+            "this host is not a node; run this on the program's host, or run `fairlead init` or `fairlead join` first"
+        );
+    }
     let has_command = !args.command.is_empty();
     let options = DeployOptions {
         force: args.force,
