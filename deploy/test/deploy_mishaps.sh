@@ -78,6 +78,33 @@ mishap_server_off() {
   held "it is promoted and demoted, gets a second port and a new certificate, and keeps its exposure"
 }
 
+is_unreachable() { on flh1 fairlead describe host "$1" | grep HostUnreachable > /dev/null; }
+
+mishap_gone() {
+  step "a server is lost for good, and a new host takes its name"
+  succeeds flh3 'fairlead expose port 8080 --name lost --port 80'
+  refuses flh1 'fairlead delete host flh3' "its server is running"
+  $hosts cut flh3
+  within 60 "flh3 does not count as down" is_unreachable flh3
+  succeeds flh1 '! fairlead why flh3'
+  said "fairlead delete host flh3"
+  succeeds flh1 'fairlead delete host flh3'
+  succeeds flh1 'fairlead delete host flh3 && ! { fairlead member list; fairlead get hosts,pods -A -o wide; } | grep flh3'
+  boot_host flh3
+  leaves flh3 --force
+  succeeds flh1 'fairlead delete host flh3 --force'
+  join_server flh3
+  voters_are_on flh1 "$three" || fail "flh3 is no voter again"
+  held "one command removes its member, node and pods"
+  step "a Service is deleted while a host exposes it"
+  succeeds flh2 'fairlead expose port 8080 --name lost --port 80'
+  succeeds flh1 'fairlead delete service lost'
+  said "still exposed on flh2"
+  succeeds flh2 "$(sed -n 's/^ *sudo //p' "$run/section.log")"
+  within 30 "its pod remains" on flh1 '! fairlead get pods --no-headers | grep ^lost | grep -qv Terminating'
+  held "the warning has the command that removes the exposure"
+}
+
 mishap_wipe() {
   step "a server is wiped and joins again"
   on flh2 'fairlead dns uninstall && systemctl disable -q --now fairlead-agent fairlead-server && fairlead agent cleanup
@@ -232,6 +259,6 @@ phase_mishaps() {
   provide flh1 lone
   provide flh2 package
   provide flh3 linked
-  for mishap in ${MISHAPS:-environment leader server_off wipe power disk rotation ipv6 trial nat container}; do "mishap_$mishap"; done
+  for mishap in ${MISHAPS:-environment leader server_off gone wipe power disk rotation ipv6 trial nat container}; do "mishap_$mishap"; done
   withdraw flh1 flh2 flh3
 }

@@ -36,10 +36,12 @@ fn removes_only_a_host_that_is_gone_and_all_of_it() {
     cluster.leader();
     expect(&cluster, "delete host n3 --force", 1, &["its agent is running", "`fairlead member remove n3`"]);
     agent.kill_9();
-    // The node has the loopback address, at which the host still responds.
-    eventually("the lease ends", || run(&cluster, "delete host n3 --dry-run").1.contains("pass --force").then_some(()));
-    expect(&cluster, "why n3", 1, &["its agent does not respond", "its server does not respond"]);
-    expect(&cluster, "delete host n3 n2 --force", 1, &["host n2 is not gone"]);
+    // The servers cannot tell that a host with the loopback address is down.
+    eventually("the agent counts as silent", || {
+        run(&cluster, "delete host n3 --dry-run").1.contains("pass --force").then_some(())
+    });
+    expect(&cluster, "why n3", 1, &["n3 has a problem", "its server does not respond"]);
+    expect(&cluster, "delete host n3 n2 --force", 1, &["host n2 does not count as gone"]);
     expect(&cluster, "delete host n33", 0, &["no host \"n33\"", "down: n3"]);
     expect(&cluster, "delete host n3 --force --dry-run", 0, &["member \"n3\" removed (dry run)", "pod \"p\""]);
     assert_eq!(members(&cluster), ["n1", "n2", "n3"]);

@@ -62,7 +62,7 @@ pub struct DeleteArgs {
     /// Same as --grace-period=1
     #[arg(long)]
     now: bool,
-    /// Delete immediately, without a grace period; remove a host even if something still responds at its address
+    /// Delete immediately, without a grace period; remove a silent host even if it is not known to be down
     #[arg(long)]
     force: bool,
     /// Show what would be deleted, without deleting it; --dry-run alone means client

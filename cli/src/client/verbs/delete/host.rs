@@ -22,8 +22,8 @@ use fairlead_proto::v1::members_client::MembersClient;
 use fairlead_proto::v1::{DeleteRequest, Kind, NodeProgress, Object, RemoveRequest, StatusResponse, WriteEffect};
 use std::collections::BTreeSet;
 
-/// An agent that has been silent for this long does not run. Its lease can last longer, while many nodes fail at once.
-const MAX_SILENCE_MS: u64 = 60_000;
+/// An agent that has missed three heartbeats does not count as running, although its lease can last much longer.
+const MAX_SILENCE_MS: u64 = 30_000;
 
 /// Returns true if the arguments of `delete` use the word `host` as a kind.
 pub(super) fn is_requested(arguments: &[String]) -> bool {
@@ -51,8 +51,8 @@ pub(super) async fn run(global: &GlobalOptions, args: &DeleteArgs, targets: &Tar
 
     let mut nodes = status.nodes.clone();
     nodes.retain(|node| names.contains(node.name.as_str()));
-    let responding = if args.force { Vec::new() } else { responding_hosts(&session.servers, &nodes).await };
-    let refusals = names.iter().filter_map(|name| describe_refusal(&status, name, &responding));
+    let doubtful = if args.force { Vec::new() } else { find_doubtful(&session, &nodes).await };
+    let refusals = names.iter().filter_map(|name| describe_refusal(&status, name, &doubtful));
     Failure::combine(refusals.map(Failure::local).collect())?;
 
     for name in &names {
@@ -75,12 +75,18 @@ fn require_quorum(status: &StatusResponse) -> Result<(), Failure> {
     )))
 }
 
-fn is_running(node: &NodeProgress) -> bool {
-    node.live && node.silent_ms < MAX_SILENCE_MS
+/// Returns the nodes that the servers do not count as down: they still have their lease, or their hosts respond.
+async fn find_doubtful(session: &Session, nodes: &[NodeProgress]) -> Vec<String> {
+    let with_lease = nodes.iter().filter(|node| node.live).map(|node| node.name.clone());
+    with_lease.chain(responding_hosts(&session.servers, nodes).await).collect()
 }
 
-/// Returns why a host does not count as gone. `responding` has the hosts that answer although their agents do not.
-fn describe_refusal(status: &StatusResponse, name: &str, responding: &[String]) -> Option<String> {
+fn is_running(node: &NodeProgress) -> bool {
+    node.live && !node.server.is_empty() && node.silent_ms < MAX_SILENCE_MS
+}
+
+/// Returns why a host does not count as gone. The `doubtful` ones may run even if their daemons do not.
+fn describe_refusal(status: &StatusResponse, name: &str, doubtful: &[String]) -> Option<String> {
     let member = status.members.iter().find(|member| member.name == name);
     let is_server_up = member.is_some_and(|member| member.error.is_empty());
     let is_agent_up = status.nodes.iter().any(|node| node.name == name && is_running(node));
@@ -91,13 +97,14 @@ fn describe_refusal(status: &StatusResponse, name: &str, responding: &[String]) 
         ("its agent is running", format!("{leave} To remove only its server, run `fairlead member remove {name}`."))
     } else if is_agent_up {
         ("its agent is running", format!("{leave} If it has only just stopped, try again in a minute."))
-    } else if responding.iter().any(|host| host == name) {
-        let next_step = format!("{leave} If it was reinstalled, or another machine has the address, pass --force.");
-        ("its agent is silent, but its address may still respond", next_step)
+    } else if doubtful.iter().any(|host| host == name) {
+        let next_step =
+            "If you know that it is gone or was reinstalled, pass --force. Otherwise run `fairlead leave` on it.";
+        ("its agent is silent, but the host may still run", next_step.to_owned())
     } else {
         return None;
     };
-    Some(format!("host {name} is not gone: {sign_of_life}; nothing was changed\n{next_step}"))
+    Some(format!("host {name} does not count as gone: {sign_of_life}; nothing was changed\n{next_step}"))
 }
 
 /// Says that there is no such host, and names those that may have been meant.
@@ -206,7 +213,8 @@ mod tests {
     fn status() -> StatusResponse {
         let member =
             |name: &str, error: &str| MemberStatus { name: name.into(), error: error.into(), ..Default::default() };
-        let node = |name: &str, live| NodeProgress { name: name.into(), live, ..NodeProgress::default() };
+        let node =
+            |name: &str, live| NodeProgress { name: name.into(), live, server: "n1".into(), ..NodeProgress::default() };
         StatusResponse {
             members: vec![member("server-up", ""), member("agent-up", "down"), member("gone", "down")],
             nodes: vec![node("server-up", false), node("agent-up", true), node("node", true), node("silent", false)],
@@ -216,18 +224,26 @@ mod tests {
 
     #[test]
     fn any_sign_of_life_is_a_refusal_with_a_next_step() {
-        let responding = ["silent".to_owned()];
+        let doubtful = ["silent".to_owned()];
         for (name, expected) in [
             ("server-up", "its server is running"),
             ("agent-up", "`fairlead member remove agent-up`"),
             ("node", "`fairlead leave`"),
             ("silent", "pass --force"),
         ] {
-            assert!(describe_refusal(&status(), name, &responding).unwrap().contains(expected), "{name}");
+            assert!(describe_refusal(&status(), name, &doubtful).unwrap().contains(expected), "{name}");
         }
         for name in ["gone", "silent", "unknown"] {
             assert_eq!(describe_refusal(&status(), name, &[]), None, "{name}");
         }
+    }
+
+    #[test]
+    fn a_lease_alone_does_not_show_that_an_agent_runs() {
+        let connected = NodeProgress { live: true, server: "n1".into(), ..NodeProgress::default() };
+        assert!(is_running(&connected));
+        assert!(!is_running(&NodeProgress { server: String::new(), ..connected.clone() }));
+        assert!(!is_running(&NodeProgress { silent_ms: MAX_SILENCE_MS, ..connected }));
     }
 
     #[test]
