@@ -11,6 +11,7 @@ pub mod dev_discovery;
 mod help;
 mod host_dns;
 mod man;
+mod notify;
 mod options;
 mod styled;
 mod system;

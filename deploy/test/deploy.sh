@@ -34,6 +34,7 @@ rows=() json=() title="" begun=0 result=FAILED
 . ./deploy_firewalls.sh
 . ./deploy_week.sh
 . ./deploy_crashes.sh
+. ./deploy_notifications.sh
 
 finish() {
   local status=$?
@@ -50,6 +51,6 @@ trap 'result=stopped; exit 143' TERM HUP
 trap 'fail "a command failed, as said above"' ERR
 
 phases=${PHASES:-$([ -n "$short" ] && echo "up site traffic dns units reset tutorial" ||
-  echo "up virgin site again traffic dns units upgrade add remove power backup rotate quorum reset tutorial tutorial_again pod_network mishaps refusals interruptions adoption down up engines down up help down up firewalls down up crashes down up dhcp release_upgrade lifecycle")}
+  echo "up virgin site again site_notifications traffic dns units upgrade add remove power backup rotate quorum reset tutorial tutorial_again pod_network mishaps refusals interruptions adoption down up engines down up help down up notifications down up firewalls down up crashes down up dhcp release_upgrade lifecycle")}
 for phase in $phases; do "phase_$phase"; done
 result="all held"

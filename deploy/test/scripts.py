@@ -53,7 +53,9 @@ def upgrade_from(release):
     return make(f"deploy/from-{release}", "test-deploy", f"RELEASE={release}", "PHASES=up dhcp release_upgrade")
 
 
-ANSIBLE_PHASES = "up virgin site again traffic dns units upgrade add remove power backup rotate quorum reset"
+ANSIBLE_PHASES = (
+    "up virgin site again site_notifications traffic dns units upgrade add remove power backup rotate quorum reset"
+)
 
 SCRIPTS = [
     demo("fairlead", "iptables"),
@@ -64,6 +66,7 @@ SCRIPTS = [
     deployment("tutorial", "tutorial"),
     deployment("engines", "engines"),
     deployment("help", "help"),
+    deployment("notifications", "notifications"),
     deployment("week", "week"),
     deployment("restarts", "restarts"),
     *(deployment(f"lifecycle-{seed}", "dhcp lifecycle", SEEDS=str(seed)) for seed in LIFECYCLE_SEEDS),

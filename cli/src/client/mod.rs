@@ -24,6 +24,7 @@ mod kinds;
 mod known_servers;
 mod local;
 mod member_cache;
+mod observer;
 mod output;
 pub mod overview;
 mod plural;
@@ -42,6 +43,8 @@ mod traffic;
 mod ui;
 mod unserved;
 mod verbs;
+
+pub use observer::observe_cluster;
 
 use crate::console;
 use crate::options::GlobalOptions;
@@ -152,6 +155,9 @@ pub enum Verb {
     /// Audit and enforce network policies, which say who may call whom
     #[command(subcommand)]
     Policy(verbs::policy::PolicyVerb),
+    /// Send a message to a webhook or a program when a problem begins and when it ends
+    #[command(subcommand)]
+    Notify(verbs::notify::NotifyVerb),
     /// List and manage cluster members
     #[command(subcommand)]
     Member(members::MemberVerb),
@@ -335,6 +341,7 @@ async fn dispatch(global: &GlobalOptions, verb: Verb, command_tree: fn() -> Comm
         Verb::Connectivity(verb) => verbs::connectivity::run(global, verb).await,
         Verb::Network(verb) => verbs::network::run(global, verb).await,
         Verb::Policy(verb) => verbs::policy::run(global, verb).await,
+        Verb::Notify(verb) => verbs::notify::run(global, verb).await,
         Verb::Member(verb) => members::member(global, verb).await,
         Verb::Snapshot(verb) => snapshot::run(global, verb).await,
         Verb::Debug(args) => debug::run(global, &args).await,

@@ -4,6 +4,7 @@ pub mod agent;
 pub mod dev;
 mod dns_flags;
 mod hold;
+mod notifications;
 pub mod server;
 mod server_address;
 

@@ -1,6 +1,7 @@
 //! The `fairlead server` command. Builds the server's configuration from flags, environment variables and the TOML
 //! file.
 
+use crate::daemon::notifications::Notifications;
 use crate::daemon::{cancel_on_signal, dns_flags, server_address};
 use crate::options::GlobalOptions;
 use crate::options::LogFormat;
@@ -181,6 +182,10 @@ pub struct ServerArgs {
     /// File with more age public keys to encrypt backups to, one per line; read at startup; requires --backup-dir
     #[arg(long, env = "FAIRLEAD_BACKUP_RECIPIENTS_FILE", value_name = "FILE")]
     backup_recipients_file: Option<PathBuf>,
+    /// File with the webhook or program to tell about problems, as `fairlead notify set` writes it; changes need no
+    /// restart [default: /etc/fairlead/notify.toml]
+    #[arg(long, env = "FAIRLEAD_NOTIFY_FILE", value_name = "FILE")]
+    notify_file: Option<PathBuf>,
     /// TOML equivalent of the global `--otlp-endpoint` flag.
     #[arg(skip)]
     otlp_endpoint: Option<String>,
@@ -209,6 +214,8 @@ pub async fn main(global: &GlobalOptions, args: ServerArgs) -> anyhow::Result<()
     let tls = if insecure { None } else { Some(tls_config(&args, &file)?) };
     let join = args.join.clone().or_else(|| file.join.clone());
     let interface = args.advertise_interface.clone().or_else(|| file.advertise_interface.clone());
+    let notify_file = args.notify_file.clone().or_else(|| file.notify_file.clone());
+    let notify_file = notify_file.unwrap_or_else(|| crate::notify::settings::DEFAULT_FILE.into());
     let (mut options, ready) = (run_options(&args, &file)?, Arc::new(Notify::new()));
     let mut config = fairlead_server::Config { tls, join, opened: Some(ready.clone()), ..build_config(args, file)? };
     let cancel = cancel_on_signal()?;
@@ -216,8 +223,11 @@ pub async fn main(global: &GlobalOptions, args: ServerArgs) -> anyhow::Result<()
     let (started, consensus) = oneshot::channel();
     let running: Arc<OnceLock<Consensus>> = Arc::default();
     let (consensus_slot, status_source) = (running.clone(), running.clone());
+    let (notifications, stop_notifications) = (Notifications::new(notify_file, &config), cancel.child_token());
+    let _stop_on_return = stop_notifications.clone().drop_guard();
     tokio::spawn(async move {
         if let Ok(consensus) = consensus.await {
+            notifications.start(Consensus::clone(&consensus), stop_notifications);
             let _ = consensus_slot.set(consensus);
         }
     });

@@ -49,6 +49,7 @@ mod name_resolution;
 mod node_copies;
 mod node_dns;
 mod node_outages;
+mod notifications;
 mod observability;
 mod open_files;
 mod otlp_tracing;

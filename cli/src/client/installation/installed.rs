@@ -50,6 +50,10 @@ impl Settings {
         self.path("workloads-dir").unwrap_or_else(|| WORKLOADS_DIR.into())
     }
 
+    pub fn notify_file(&self) -> PathBuf {
+        self.path("notify-file").unwrap_or_else(|| crate::notify::settings::DEFAULT_FILE.into())
+    }
+
     pub fn has_data(&self) -> bool {
         !files::entries(self.data_dir()).is_empty()
     }

@@ -26,6 +26,7 @@ const XTABLES_LOCK: &str = "/run/xtables.lock";
 /// Returns whether a host without a record has anything that `leave` removes.
 pub fn has_leftovers(installed: &Installed) -> anyhow::Result<bool> {
     let mut found = crate::host_dns::is_installed() || files::is_present(ADMIN_LINK);
+    found |= installed.server.notify_file().is_file();
     for settings in installed.both() {
         let unit = Unit::read(settings.daemon.unit)?;
         found |= settings.has_data() || !settings.file.is_empty() || files::is_present(settings.daemon.token_file);
@@ -42,6 +43,9 @@ pub fn describe(record: &Record, installed: &Installed) -> Vec<String> {
     }
     if installed.agent.has_data() {
         lines.push(format!("the node's rules, and its state and key in {}", installed.agent.data_dir().display()));
+    }
+    if installed.server.notify_file().is_file() {
+        lines.push(format!("the receiver of notifications in {}", installed.server.notify_file().display()));
     }
     lines.extend(exposed_workloads(&installed.agent).iter().map(|path| format!("the exposure {}", path.display())));
     lines.extend(Companion::all().iter().map(|companion| format!("the drain of {}", companion.unit())));
@@ -63,6 +67,7 @@ pub fn remove_server(record: &mut Record, installed: &Installed) -> anyhow::Resu
     close_ports(record, Steps { dry_run: false });
     record.openings.clear();
     delete_data(&installed.server)?;
+    remove_receiver(&installed.server)?;
     [SERVER.token_file, ADMIN_LINK].into_iter().try_for_each(remove)?;
     restore_config(record, &SERVER, program::is_packaged())?;
     warn_of_backups();
@@ -94,6 +99,7 @@ pub async fn run(record: &Record, installed: &Installed, steps: Steps) -> anyhow
     close_ports(record, steps);
     if steps.begin("Deleting the data, credentials and configuration") {
         installed.both().into_iter().try_for_each(delete_data)?;
+        remove_receiver(&installed.server)?;
         exposed_workloads(&installed.agent).iter().try_for_each(remove)?;
         Companion::all().iter().try_for_each(Companion::remove)?;
         DAEMONS.map(|daemon| daemon.token_file).into_iter().chain([ADMIN_LINK]).try_for_each(remove)?;
@@ -131,6 +137,12 @@ fn remove(path: impl AsRef<Path>) -> anyhow::Result<()> {
     }
     let result = files::remove_if_present(&files::temporary_path(path)).and_then(|()| files::remove_if_present(path));
     result.with_context(|| format!("failed to remove {}", path.display()))
+}
+
+/// Deletes the webhook's URL. The setting may name a directory or a device by mistake, and those stay.
+fn remove_receiver(server: &Settings) -> anyhow::Result<()> {
+    let path = server.notify_file();
+    if path.is_file() { remove(path) } else { Ok(()) }
 }
 
 /// Empties the default directory. Any other may be shared with other programs, and loses only what holds keys.

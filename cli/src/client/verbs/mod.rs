@@ -26,6 +26,7 @@ pub mod members;
 pub mod modify;
 pub mod move_address;
 pub mod network;
+pub mod notify;
 pub mod patch;
 pub mod policy;
 pub mod prune;

@@ -12,7 +12,7 @@ use std::path::Path;
 /// The commands that change nothing. Any other counts as one that does, so a new command cannot be overlooked.
 const READ_ONLY: &str = "api-resources, auth can-i, auth list, auth whoami, cert revocations, cert status, check, \
     config current-context, config get-contexts, config view, connectivity test, dataplane, describe, diff, events, get, \
-    history, member add, member list, network status, policy denials, policy status, policy wait, snapshot status, status, \
+    history, member add, member list, network status, notify status, policy denials, policy status, policy wait, snapshot status, status, \
     token list, top, trace, ui, user list, user token list, version, wait, why";
 /// The commands that only show a preview unless they get `--yes`.
 const PREVIEWS: [&str; 2] = ["operator recover", "operator repair"];

@@ -75,6 +75,7 @@ pub fn evaluate_status(status: &StatusResponse, rechecks: &[StatusResponse]) -> 
         Section::new("alarms", check_alarms(status)),
         Section::new("timing", timing::evaluate(&status.members)),
         Section::new("backups", Vec::from_iter(backups::evaluate(&status.members))),
+        Section::new("notifications", super::notifications::evaluate(&status.members)),
     ];
     sections.into_iter().filter(|section| !section.findings.is_empty()).collect()
 }

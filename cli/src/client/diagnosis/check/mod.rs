@@ -17,6 +17,7 @@ pub mod host;
 pub mod host_facts;
 pub mod node_facts;
 pub mod nodes;
+pub mod notifications;
 pub mod outside_dns;
 pub mod overlaps;
 pub mod resolution;
@@ -64,6 +65,7 @@ topics! {
     NAME_RESOLUTION = "name-resolution",
     NETWORK_POLICIES = "network-policies",
     NODES = "nodes",
+    NOTIFICATIONS = "notifications",
     PORTS = "ports",
     PRIVILEGES = "privileges",
     REVERSE_PATH = "reverse-path-filter",
