@@ -19,6 +19,8 @@ server_dns_consistency: ""
 server_dns_stale: ""
 server_dns_max_stale: ""
 server_dns_ttl: ""
+# The receiver of notifications: url or program, and optionally format and delay. Empty leaves each server's as it is.
+server_notify: {}
 # Further settings, named as the flags of `fairlead server --help`.
 server_settings: {}
 # Seconds that a server has until it answers, and to catch up with the others.

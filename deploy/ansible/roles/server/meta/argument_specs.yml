@@ -56,6 +56,12 @@ argument_specs:
         type: raw
         description: TTL of DNS records in seconds. Empty keeps the default.
         default: ""
+      server_notify:
+        type: dict
+        description: >-
+          The receiver of notifications, with the keys C(url) or C(program), and optionally C(format) and C(delay).
+          Empty leaves each server's as it is.
+        default: {}
       server_settings:
         type: dict
         description: Further settings, named as the flags of C(fairlead server --help).

@@ -31,6 +31,29 @@
     group: root
     mode: "0644"
 
+- name: Check the receiver of notifications
+  ansible.builtin.assert:
+    that:
+      - ('url' in server_notify) != ('program' in server_notify)
+      - server_notify | list | difference(['url', 'program', 'format', 'delay']) == []
+      - server_notify.program | default([]) is not string
+    fail_msg: server_notify needs either url or program (a list), and may also have format and delay.
+    quiet: true
+  when: server_notify | length > 0
+
+# The server reads the file without a restart.
+- name: Write the receiver of notifications
+  ansible.builtin.template:
+    src: notify.toml.j2
+    dest: "{{ server_settings['notify-file'] | default('/etc/fairlead/notify.toml') }}"
+    owner: root
+    group: fairlead
+    mode: "0640"
+  diff: false
+  when:
+    - server_notify | length > 0
+    - fairlead_host.server.known or not ansible_check_mode
+
 - name: Prepare a new server to join
   ansible.builtin.include_tasks: token.yml
   when:
