@@ -18,6 +18,7 @@ Summary: Kubernetes Services for plain hosts
 License: Apache-2.0
 Requires(pre): coreutils
 Requires(post,preun): systemd
+Recommends: ca-certificates
 Recommends: iptables
 Recommends: nftables
 
