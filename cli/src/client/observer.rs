@@ -19,6 +19,9 @@ pub async fn observe_cluster(servers: &[String], client_config: Option<&Path>) -
     let transport = client_config.map_or_else(|| Ok(Transport::plain()), read_transport);
     let transport = transport.map_err(|failure| failure.text_without_prefix())?;
     let overview = overview::fetch(&ServerPool::new(servers, transport, None, DEFAULT_REQUEST_TIMEOUT)).await;
+    // A drained host that is down is only a note.
+    let keys = overview.problems.iter().chain(&overview.notes).map(|problem| &problem.key);
+    let silent_hosts = keys.filter_map(|key| key.strip_prefix("host/")).map(str::to_owned).collect();
     let now = Timestamp::now().as_second();
     let problems = overview.problems.into_iter().map(|problem| Problem {
         key: problem.key,
@@ -27,7 +30,7 @@ pub async fn observe_cluster(servers: &[String], client_config: Option<&Path>) -
         next: problem.next,
         began: now.saturating_sub_unsigned(problem.age_seconds.unwrap_or(0)),
     });
-    Ok(Observation { problems: problems.collect(), is_complete: overview.is_complete })
+    Ok(Observation { problems: problems.collect(), is_complete: overview.is_complete, silent_hosts })
 }
 
 fn read_transport(path: &Path) -> Result<Transport, Failure> {

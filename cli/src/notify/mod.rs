@@ -49,6 +49,16 @@ pub struct Observation {
     pub problems: Vec<Problem>,
     /// If false, a problem that is not listed may still exist.
     pub is_complete: bool,
+    /// The hosts that do not respond. Their other problems are out of sight, and not over.
+    pub silent_hosts: Vec<String>,
+}
+
+impl Observation {
+    /// Returns whether the problem with `key` would be listed if it existed. A key names its host between slashes.
+    fn would_show(&self, key: &str) -> bool {
+        let is_on_silent_host = key.split('/').skip(1).any(|part| self.silent_hosts.iter().any(|host| host == part));
+        key == QUORUM_KEY || (self.is_complete && !is_on_silent_host)
+    }
 }
 
 /// Why a message was not delivered.

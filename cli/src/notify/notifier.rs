@@ -128,9 +128,9 @@ impl Notifier {
     }
 
     /// Takes in a look at the cluster.
-    pub fn observe(&mut self, now: Duration, time: i64, observation: Observation) {
+    pub fn observe(&mut self, now: Duration, time: i64, mut observation: Observation) {
         let step = self.observed_at.replace(now).map_or(Duration::ZERO, |then| now.saturating_sub(then).min(MAX_STEP));
-        let Observation { mut problems, is_complete } = observation;
+        let mut problems = std::mem::take(&mut observation.problems);
         self.lost_quorum = None;
         if let Some(problem) = problems.iter().find(|problem| problem.key == QUORUM_KEY) {
             return self.observe_lost_quorum(problem, step);
@@ -147,8 +147,8 @@ impl Notifier {
         let mut seen = BTreeSet::new();
         problems.retain(|problem| seen.insert(problem.key.clone()));
         problems.retain(|problem| !self.ledger.covers(problem));
-        self.observe_new(&problems, is_complete, step);
-        self.observe_absent(&seen, is_complete, step, time);
+        self.observe_new(&problems, &observation, step);
+        self.observe_absent(&seen, &observation, step, time);
         self.ledger.expire(time);
     }
 
@@ -171,9 +171,9 @@ impl Notifier {
         self.lost_quorum = Some(problem);
     }
 
-    fn observe_new(&mut self, problems: &[Problem], is_complete: bool, step: Duration) {
+    fn observe_new(&mut self, problems: &[Problem], observation: &Observation, step: Duration) {
         let keys: BTreeSet<&str> = problems.iter().map(|problem| problem.key.as_str()).collect();
-        self.timers.recover(step, |key| is_complete && !keys.contains(key));
+        self.timers.recover(step, |key| !keys.contains(key) && observation.would_show(key));
         for problem in problems {
             let timer = self.timers.count_present(problem, step);
             if timer.elapsed >= self.delay && self.ledger.has_room() {
@@ -183,11 +183,10 @@ impl Notifier {
         }
     }
 
-    fn observe_absent(&mut self, seen: &BTreeSet<String>, is_complete: bool, step: Duration, time: i64) {
+    fn observe_absent(&mut self, seen: &BTreeSet<String>, observation: &Observation, step: Duration, time: i64) {
         let mut waiting = BTreeSet::new();
         for key in self.ledger.open_keys().into_iter().filter(|key| !seen.contains(key)) {
-            let is_known_gone = is_complete || key == QUORUM_KEY;
-            match is_known_gone.then(|| self.timers.count_absent(&key, step, time)) {
+            match observation.would_show(&key).then(|| self.timers.count_absent(&key, step, time)) {
                 Some(timer) if timer.elapsed >= self.delay => self.ledger.end(&key, timer.since),
                 _ => drop(waiting.insert(key)),
             }

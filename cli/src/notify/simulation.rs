@@ -145,10 +145,12 @@ impl World {
     fn observation(&self, has_quorum: bool) -> Observation {
         let problem = |key: &str, is_failure| Problem { key: key.to_owned(), is_failure, ..Problem::default() };
         if !has_quorum && !self.is_majority_visible {
-            return Observation { problems: vec![problem(QUORUM_KEY, true)], is_complete: false };
+            return Observation { problems: vec![problem(QUORUM_KEY, true)], ..Observation::default() };
         }
         let problems = self.problems.iter().map(|(key, is_failure)| problem(key, *is_failure));
-        Observation { problems: problems.collect(), is_complete: self.is_complete }
+        let silent_hosts =
+            self.problems.keys().filter_map(|key| key.strip_prefix("host/")).map(str::to_owned).collect();
+        Observation { problems: problems.collect(), is_complete: self.is_complete, silent_hosts }
     }
 
     fn finish_delivery(&mut self, index: usize, notifier: &mut Notifier, now: Duration) {
@@ -262,6 +264,19 @@ fn warning_that_becomes_a_failure_is_sent_again() {
     }
     world.problems.clear();
     assert_eq!(world.settle(), ["ended shop"]);
+}
+
+#[test]
+fn death_of_a_host_does_not_resolve_its_other_problems() {
+    let mut world = World::new(1);
+    world.add("workload/n1/shop");
+    world.add("workload/n2/shop");
+    world.settle();
+    world.problems.clear();
+    world.add("host/n1");
+    assert_eq!(world.settle(), ["began host/n1", "ended workload/n2/shop"]);
+    world.problems.clear();
+    assert_eq!(world.settle(), ["ended host/n1 workload/n1/shop"]);
 }
 
 #[test]
