@@ -42,7 +42,6 @@ pub struct Scope {
 }
 
 /// Like [`try_fetch`], but a failure is a problem, with the key of a lost quorum.
-#[allow(dead_code, reason = "notifications use it")]
 pub async fn fetch(servers: &ServerPool) -> Overview {
     try_fetch(servers, Scope::default()).await.unwrap_or_else(|failure| {
         let text = format!("the state of the cluster is unknown: {}", failure.text_without_prefix());

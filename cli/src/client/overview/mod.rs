@@ -15,7 +15,6 @@ mod services;
 #[cfg(test)]
 pub mod tests;
 
-#[allow(unused_imports, reason = "notifications use it")]
 pub use fetch::{Scope, fetch, try_fetch};
 pub use services::{describe_address, describe_failure, display_name};
 

@@ -14,12 +14,12 @@ pub fn evaluate(members: &[MemberStatus]) -> Vec<Finding> {
         let name = member.name.as_str();
         if !notifier.error.is_empty() {
             let text = format!("{name} cannot send notifications: {}", notifier.error);
-            findings.push(Finding::warn(text, format!("on {name}, run `fairlead notify test`")));
+            findings.push(Finding::problem(text, format!("on {name}, run `fairlead notify test`")));
         } else if notifier.receiver.is_empty() {
             without_receiver.push(name);
         } else if notifier.age_ms >= MAX_STATUS_AGE_MS {
             let text = format!("the notifications of {name} have stopped");
-            findings.push(Finding::warn(text, format!("on {name}, check the disk, and restart fairlead-server")));
+            findings.push(Finding::problem(text, format!("on {name}, check the disk, and restart fairlead-server")));
         }
         if !notifier.receiver.is_empty() {
             with_receiver.push(name);
