@@ -119,7 +119,8 @@ fn find_sender(cluster: &Cluster) -> usize {
 fn start_three_with(webhook: &Webhook) -> Cluster {
     let cluster = start_cluster(Cluster::prepare_secure(3, &[]));
     (0..3).for_each(|index| notify_ok(&cluster, index, &["set", &webhook.url, "--delay", DELAY]));
-    find_sender(&cluster);
+    // This problem lasts, so the tests also show that no later sender repeats it or takes it for over.
+    webhook.expect("began", "no host runs an agent");
     cluster
 }
 
