@@ -19,3 +19,15 @@ pub fn format_age(seconds: u64) -> String {
     let (length, unit) = units.into_iter().find(|(length, _)| seconds >= 2 * length).unwrap_or((1, "second"));
     counted(seconds / length, unit)
 }
+
+/// Returns `a`, `a and b` or `a, b and c`. Beyond `limit` names, the rest are counted.
+pub fn list_names(mut names: Vec<String>, limit: usize) -> String {
+    if names.len() > limit {
+        let rest = names.split_off(limit).len();
+        names.push(format!("{rest} more"));
+    }
+    match names.split_last() {
+        Some((last, others)) if !others.is_empty() => format!("{} and {last}", others.join(", ")),
+        _ => names.concat(),
+    }
+}

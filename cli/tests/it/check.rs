@@ -94,7 +94,8 @@ fn checks_servers_certificates_tokens_and_nodes() {
     let output = cluster.run(&["check"], "");
     assert_eq!(output.status.code(), Some(0), "{}", combined_output(&output));
     assert!(text(&output.stdout).contains("[warn]  token "), "{}", combined_output(&output));
-    assert!(text(&output.stdout).contains("(CHECKS.md#tokens)"), "{}", combined_output(&output));
+    assert!(text(&output.stdout).contains("fairlead check --explain tokens"), "{}", combined_output(&output));
+    assert!(cluster.ok(&["check", "--explain", "tokens"], "").contains("fairlead token delete"));
     assert!(text(&output.stdout).ends_with("but 1 could not be completed.\n"), "{}", combined_output(&output));
 
     // The host check compares clocks with the servers. Its exit code is ignored: the servers occupy ports on this host,

@@ -270,7 +270,9 @@ async fn check_and_why_follow_the_test_connections() {
 #[tokio::test]
 async fn check_reports_a_service_without_endpoints_and_fails_if_it_selects_a_pod() {
     let mock = start_mock(Some(diff_response(0))).await;
-    for (removed, code, summary) in [(Kind::Endpoints, 1, "is wrong.\n"), (Kind::Pod, 0, "could not be completed.\n")] {
+    for (removed, code, summary) in
+        [(Kind::Endpoints, 1, "is wrong.\n"), (Kind::Pod, 0, "is down: it has no ready endpoint.\n")]
+    {
         mock.state.lock().unwrap().objects.retain(|key, _| key.kind != removed);
         let output = fairlead(&[&mock], &["check"], "").await;
         assert!(output.code == code && output.stdout.ends_with(summary), "{output:?}");

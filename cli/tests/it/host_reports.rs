@@ -154,7 +154,12 @@ fn report_reaches_node_status_diagnostics_and_allocator() {
         1,
         "[wrong] ForwardingEnabled fails on node w1 (ForwardingDisabled): eth0",
     );
-    assert!(checked.contains("hint: sysctl -w net.ipv4.ip_forward=1 (CHECKS.md#forwardingenabled)"), "{checked}");
+    assert!(
+        checked.contains(
+            "hint: sysctl -w net.ipv4.ip_forward=1\n          more: fairlead check --explain forwardingenabled"
+        ),
+        "{checked}"
+    );
     wait_for_output(&cluster, &["why", "web"], 1, "Next: sysctl -w net.ipv4.ip_forward=1\n");
     wait_for_output(&cluster, &["why", "db"], 0, "Next: fairlead trace");
 

@@ -67,6 +67,7 @@ mod slices;
 mod slow_links;
 mod snapshot;
 mod standard_grpc;
+mod status;
 mod tokens;
 mod trace;
 mod users;

@@ -112,7 +112,7 @@ fn check_and_why_report_what_the_host_resolves() {
     set_file("hosts", "192.0.2.99 web\n");
     let shadowed = "the host's resolver resolves web to 192.0.2.99; expected 10.96.0.10";
     expect(&cluster, &["why", "web"], 1, &[shadowed, "Next: getent ahosts web\n"]);
-    expect(&cluster, &["check"], 1, &[shadowed, "(CHECKS.md#name-resolution)"]);
+    expect(&cluster, &["check"], 1, &[shadowed, "--explain name-resolution"]);
 
     set_file("hosts", "");
     set_file("nsswitch.conf", "hosts: files\n");

@@ -3,8 +3,7 @@
 use super::{Level, Overview, Problem, QUORUM_KEY};
 use crate::client::diagnosis::check::topic;
 use crate::client::diagnosis::findings::Finding;
-use crate::client::diagnosis::paths::bounded;
-use crate::client::plural::counted_as;
+use crate::client::plural::{counted, list_names};
 use crate::client::ui::model::Model;
 use crate::client::ui::model::nodes::NodeReport;
 use fairlead_proto::v1::StatusResponse;
@@ -41,7 +40,7 @@ pub(super) fn judge(model: &Model, nodes: &[NodeReport<'_>], overview: &mut Over
     let text = match warnings.first() {
         None => return,
         Some(only) if warnings.len() == 1 => (*only).clone(),
-        Some(_) => format!("{} about the set-up", counted_as(warnings.len(), "warning is", "warnings are")),
+        Some(_) => format!("the set-up has {}", counted(warnings.len(), "warning")),
     };
     overview.add(Problem::new("warnings", Level::Note, text, CHECK_COMMAND));
 }
@@ -54,7 +53,7 @@ pub(super) fn explain_missing_quorum(model: &Model, overview: &mut Overview) {
         "the servers have elected no leader".to_owned()
     } else {
         let verb = if missing.len() == 1 { "does" } else { "do" };
-        format!("{} {verb} not respond", bounded(missing, MAX_NAMED).join(", "))
+        format!("{} {verb} not respond", list_names(missing, MAX_NAMED))
     };
     let text = format!("no quorum, because {cause}. Traffic goes on, but changes and failover do not");
     overview.add(Problem::new(QUORUM_KEY, Level::Wrong, text, CHECK_COMMAND));

@@ -4,9 +4,9 @@ use super::hosts::{self, Troubles};
 use super::{Level, Overview, Problem, ServiceLine, State};
 use crate::client::diagnosis::findings::Finding;
 use crate::client::diagnosis::health::{Health, first_problem};
-use crate::client::diagnosis::paths::bounded;
 use crate::client::diagnosis::why::{ServiceFacts, check_backends, check_dataplanes};
 use crate::client::diagnosis::workloads::{self, describe_exit, describe_program, log_hint, selected_by};
+use crate::client::plural::list_names;
 use crate::client::ui::model::Model;
 use crate::client::ui::model::services::{ServiceRow, has_rules};
 use fairlead_proto::model::DEFAULT_NAMESPACE;
@@ -61,7 +61,7 @@ pub(super) fn judge(model: &Model, rows: &[ServiceRow<'_>], troubles: &Troubles,
     for problem in &mut overview.problems {
         let Some(names) = victims.remove(&problem.key) else { continue };
         let verb = if names.len() == 1 { "is" } else { "are" };
-        problem.text = format!("{} {verb} down: {}", bounded(names, MAX_NAMED).join(", "), problem.text);
+        problem.text = format!("{} {verb} down: {}", list_names(names, MAX_NAMED), problem.text);
         problem.level = Level::Wrong;
     }
 }

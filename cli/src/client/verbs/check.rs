@@ -1,7 +1,7 @@
 //! The `check` command: checks the cluster, or this host with `--pre`, and reports each problem with a suggested fix.
 
 use crate::client::connect::ServerPool;
-use crate::client::diagnosis::check::endpoints::BackendsByService;
+use crate::client::diagnosis::check::endpoints::{Backends, BackendsByService};
 use crate::client::diagnosis::check::host::Roles;
 use crate::client::diagnosis::check::node_facts::{self, PROGRAMMED_TIMEOUT};
 use crate::client::diagnosis::check::{
@@ -9,6 +9,7 @@ use crate::client::diagnosis::check::{
     nodes, overlaps, render_sections, service_facts, tolerate_service_faults, topic, versions,
 };
 use crate::client::diagnosis::findings::{Finding, Level, TextOrJson};
+use crate::client::diagnosis::paths::service_path;
 use crate::client::diagnosis::{app_label, policy, workloads};
 use crate::client::failure::Failure;
 use crate::client::installation;
@@ -20,7 +21,7 @@ use crate::options::service_cidr::{configured_service_cidr, service_cidr};
 use clap::builder::FalseyValueParser;
 use clap::{Args, ValueEnum};
 use fairlead_proto::model::workload::internal::is_failure;
-use fairlead_proto::v1::{Service, StatusResponse};
+use fairlead_proto::v1::{InactiveState, InactiveWorkload, Service, StatusResponse};
 use fairlead_server::machine::ranges::Cidrs;
 use fairlead_server::machine::version::POLICY_VERSION;
 use serde_json::{Value, json};
@@ -112,13 +113,20 @@ async fn check_backends(
 ) -> Vec<Section> {
     let inactive = servers.inactive_workloads("").await.map_err(|failure| failure.text());
     let is_unserved = |service: &Service| backends.as_ref().is_ok_and(|all| !endpoints::is_served(service, all));
-    let has_failed_copy = |service: &Service| {
+    let has_copy = |service: &Service, is_wanted: fn(&InactiveWorkload) -> bool| {
         let all = inactive.iter().flat_map(|inactive| &inactive.workloads);
-        workloads::selected_by(service, all).into_iter().any(is_failure)
+        workloads::selected_by(service, all).into_iter().any(is_wanted)
     };
     let (failed, others): (Vec<Service>, Vec<Service>) =
-        services.iter().cloned().partition(|service| is_unserved(service) && has_failed_copy(service));
-    workloads::section(&inactive, failed.iter()).into_iter().chain(endpoints::evaluate(&others, backends)).collect()
+        services.iter().cloned().partition(|service| is_unserved(service) && has_copy(service, is_failure));
+    // A copy that is stopped has no pod, but it is a backend all the same.
+    let is_stopped = |copy: &InactiveWorkload| copy.state() == InactiveState::Stopped;
+    let stopped = others.iter().filter(|service| is_unserved(service) && has_copy(service, is_stopped));
+    let backends = backends.clone().map(|mut all| {
+        all.extend(stopped.map(|service| (service_path(service), Backends::Unready)));
+        all
+    });
+    workloads::section(&inactive, failed.iter()).into_iter().chain(endpoints::evaluate(&others, &backends)).collect()
 }
 
 fn to_json(sections: &[Section], nodes: Vec<Value>) -> Value {

@@ -117,7 +117,7 @@ mod tests {
         assert_eq!(conclusion(Finding::warn("old", "")), "All is well, with 1 warning.");
         assert_eq!(conclusion(Finding::problem("failed", "")), "1 problem needs attention.");
         let outage = Finding { impact: Impact::Outage, ..Finding::unexamined("no endpoint", "") };
-        assert!(conclusion(outage).contains("a Service is down"));
+        assert!(conclusion(outage).contains("A Service is down"));
     }
 
     #[test]

@@ -154,7 +154,7 @@ fn summarize(sections: &[Section]) -> String {
     let incomplete = findings().filter(|finding| finding.incomplete).count();
     let has_outage = findings().any(|finding| finding.impact == Impact::Outage);
     match (count_findings(sections, Level::Wrong), count_findings(sections, Level::Warn)) {
-        (0, _) if has_outage => "No check failed, but a Service is down: it has no ready endpoint.\n".to_owned(),
+        (0, _) if has_outage => "A Service is down: it has no ready endpoint.\n".to_owned(),
         (0, _) if incomplete > 0 => format!("No check failed, but {incomplete} could not be completed.\n"),
         (0, 0) => "All is well.\n".to_owned(),
         (0, 1) => "All is well, with 1 warning.\n".to_owned(),

@@ -15,7 +15,7 @@ use super::route::Page;
 use crate::client::diagnosis::check::resolution::Expected;
 use crate::client::diagnosis::check::{Section, cluster, versions};
 use crate::client::diagnosis::exposure::Exposure;
-use crate::client::diagnosis::findings::Finding;
+use crate::client::diagnosis::findings::{Finding, any_wrong};
 use crate::client::diagnosis::paths::PathTests;
 use crate::client::revisions::Revision;
 use crate::client::verbs::status::describe_missing_quorum;
@@ -74,6 +74,8 @@ pub struct Details {
     pub inspection: Option<Inspection>,
     /// The last test connections to a sample of all Services.
     pub sample: Option<PathTests>,
+    /// `sample` is the one before the last, in which a busy node was late.
+    pub is_sample_kept: bool,
     /// The last test connections to the Service of each open page.
     pub service_tests: BTreeMap<Page, Arc<PathTests>>,
     /// The last run of the checks that query each server.
@@ -141,6 +143,20 @@ impl Model {
         let mut agents: BTreeMap<_, _> = known.into_iter().map(|name| (name, None)).collect();
         agents.extend(responses.into_iter().map(|agent| (agent.node.clone(), Some(agent))));
         self.details.agents = Some(agents);
+    }
+
+    /// Stores the results of a sample. If it found nothing wrong, but a node whose agent responds was late, the previous
+    /// one is kept for one more round. Otherwise every Service would turn to "Not checked" whenever a host is busy.
+    pub fn set_sample(&mut self, tests: PathTests) {
+        let nodes = self.status.as_ref().map_or(&[][..], |status| &status.nodes);
+        let is_only_late = !tests.is_complete(nodes)
+            && !any_wrong(tests.evaluate_cluster(&[], nodes).iter())
+            && self.responding_agents().len() == nodes.len();
+        let was_complete = self.details.sample.as_ref().is_some_and(|previous| previous.is_complete(nodes));
+        self.details.is_sample_kept = is_only_late && was_complete && !self.details.is_sample_kept;
+        if !self.details.is_sample_kept {
+            self.details.sample = Some(tests);
+        }
     }
 
     /// Stores the connections of all Services.

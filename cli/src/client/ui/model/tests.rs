@@ -231,6 +231,28 @@ fn a_pending_address_or_a_missing_port_degrades_a_service() {
 }
 
 #[test]
+fn one_late_sample_leaves_the_services_healthy() {
+    let mut model = cluster();
+    for expected in [Health::Healthy, Health::Unchecked] {
+        let passed = result(PathKind::ClusterIp, "10.96.0.9:80", "n1", PathOutcome::Passed);
+        model.set_sample(PathTests::new(Ok(vec![answer("n1", vec![passed], 0)])));
+        assert!(model.service_rows().iter().all(|row| row.health == expected));
+    }
+}
+
+#[test]
+fn replicas_that_answer_the_probe_for_a_primary_degrade_nothing() {
+    for (failure, expected) in [("statuscode: 503", Health::Healthy), ("Connection refused", Health::Degraded)] {
+        let mut model = cluster();
+        let mut primary = service("web", json!({"app": "web"}));
+        primary.metadata_mut().unwrap().annotations.insert("fairlead.io/close-on-unready".into(), "true".into());
+        let record = endpoints("web", vec![endpoint("web", "n1", true), endpoint("replica", "n1", false)]);
+        store(&mut model, [primary, pod("replica", json!({"app": "web"}), failure), record]);
+        assert_eq!(model.objects.service("shop", "web").unwrap().summary.health, expected);
+    }
+}
+
+#[test]
 fn an_old_status_ends_the_live_state() {
     let mut model = cluster();
     model.freshness.confirm(60, NOW + STATUS_LIFETIME_MS);

@@ -153,8 +153,8 @@ impl Link<'_> {
 
     async fn test_sample(&self) -> Duration {
         let tests = node_facts::test_paths(&self.server, None).await;
-        self.shared.update(|model| model.details.sample = Some(tests));
-        QUERY_INTERVAL
+        self.shared.update(|model| model.set_sample(tests));
+        if self.shared.model().details.is_sample_kept { MIN_LOOKUP_INTERVAL } else { QUERY_INTERVAL }
     }
 
     async fn test_service(&self, namespace: &str, name: &str) {

@@ -7,12 +7,15 @@ use crate::client::diagnosis::check::Section;
 use crate::client::diagnosis::check::timing::format_micros;
 use crate::client::diagnosis::findings::Level;
 use crate::client::diagnosis::health::Health;
-use crate::client::overview;
+use crate::client::overview::{self, Overview};
 use crate::client::ui::model::nodes::NodeReport;
 use crate::client::ui::route::Page;
 use crate::client::verbs::status::describe_missing_quorum;
 use fairlead_proto::v1::{MemberStatus, StatusResponse};
 use maud::{Markup, html};
+
+/// Maximum number of notes under the verdict.
+const MAX_NOTES: usize = 3;
 
 /// Renders the page.
 pub fn render(context: &Context<'_>) -> Markup {
@@ -22,7 +25,7 @@ pub fn render(context: &Context<'_>) -> Markup {
     html! {
         h1 { "Overview" }
         @if context.is_live() && model.status.is_some() {
-            p #verdict { (overview::judge(model, &nodes, &services, context.now / 1_000).verdict()) }
+            (verdict(&overview::judge(model, &nodes, &services, context.now / 1_000)))
         }
         (card("problems", "Problems", &problems::render(context, &sections, &nodes, &services)))
         (namespace_notice(context))
@@ -42,6 +45,14 @@ pub fn render(context: &Context<'_>) -> Markup {
         } @else if model.scope.permissions.is_some() {
             (restricted())
         }
+    }
+}
+
+/// Renders the first lines of `status`.
+fn verdict(overview: &Overview) -> Markup {
+    html! {
+        p #verdict { strong { (overview.verdict()) } }
+        @for note in overview.notes.iter().take(MAX_NOTES) { p .muted { "Note: " (note.describe()) } }
     }
 }
 

@@ -50,15 +50,17 @@ pub fn render(overview: &Overview, screen: Screen) -> Vec<Line> {
     lines.extend(render_list(&overview.notes, "note", screen, note_rows));
 
     let (hosts, services) = (host_table(overview), service_table(overview));
-    let left = rows.saturating_sub(lines.len());
+    let mut first_step = Vec::new();
+    if overview.services.is_empty() && overview.is_complete {
+        first_step.push(Line::default());
+        first_step.extend(wrap("There is no Service yet", Some("fairlead expose --help"), "", screen));
+    }
+    let left = rows.saturating_sub(lines.len() + first_step.len());
     // Each table gets half, and what the other one does not need.
     let host_rows = hosts.height().min((left / 2).max(left.saturating_sub(services.height())));
     lines.extend(hosts.render(screen.columns, host_rows));
     lines.extend(services.render(screen.columns, left.saturating_sub(host_rows)));
-    if overview.services.is_empty() && overview.is_complete {
-        lines.push(Line::default());
-        lines.extend(wrap("There is no Service yet", Some("fairlead expose --help"), "", screen));
-    }
+    lines.extend(first_step);
     lines
 }
 
