@@ -5,7 +5,8 @@
 //!
 //! The macros below replace the standard ones in the whole crate, because those panic when the reader has gone.
 
-use crate::styled;
+pub mod styled;
+
 use fairlead_proto::lock::MutexExt as _;
 use std::borrow::Cow;
 use std::fmt::Arguments;

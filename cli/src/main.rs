@@ -13,7 +13,6 @@ mod host_dns;
 mod man;
 mod notify;
 mod options;
-mod styled;
 mod system;
 mod telemetry;
 

@@ -24,6 +24,7 @@ mod kinds;
 mod known_servers;
 mod local;
 mod member_cache;
+mod model;
 mod observer;
 mod output;
 pub mod overview;

@@ -1,15 +1,28 @@
-//! Tells the user when a command has failed because the servers have no quorum.
+//! Recognizes a lost quorum, and tells the user when a command has failed because the servers have no quorum.
 //!
 //! Invariant: it only adds to the failure's text, so an unknown outcome stays unknown and the exit code stays the same.
 
 use crate::client::failure::{Failure, blames_quorum};
-use crate::client::verbs::status::describe_missing_quorum;
 use crate::options::GlobalOptions;
+use fairlead_proto::v1::StatusResponse;
 use std::time::Duration;
 
 /// How long a failed command waits for the members' status. A server gives the others one second to respond.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const NEXT_STEP: &str = "hint: `fairlead status` shows which servers are down; Services keep working meanwhile";
+
+/// Returns why the responding server has no quorum, or `None` if it has one.
+pub fn describe_missing_quorum(status: &StatusResponse) -> Option<String> {
+    let voters = || status.members.iter().filter(|member| member.voter);
+    let (total, reachable) = (voters().count(), voters().filter(|member| member.error.is_empty()).count());
+    let (server, needed) = (&status.server, total / 2 + 1);
+    // Count first: a leader that has lost its followers still calls itself the leader for a few seconds.
+    if reachable < needed {
+        return Some(format!("{server} reaches {reachable} of {total} voters and needs {needed}"));
+    }
+    let has_leader = status.members.iter().any(|member| member.leader);
+    (!has_leader).then(|| format!("{server} reaches {reachable} of {total} voters, but none of them is the leader"))
+}
 
 /// Returns the text of `failure`, between its cause and the next step if the quorum is to blame.
 pub async fn explain(global: &GlobalOptions, failure: &Failure) -> String {

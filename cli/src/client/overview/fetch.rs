@@ -9,11 +9,11 @@ use crate::client::diagnosis::check::cluster::{CertificateValidity, check_expiry
 use crate::client::diagnosis::check::cluster_facts::list_certificates;
 use crate::client::failure::Failure;
 use crate::client::installation::installed_version;
+use crate::client::model::freshness::Connection;
+use crate::client::model::restarts::Restarts;
+use crate::client::model::{Model, ServerChecks};
+use crate::client::quorum::describe_missing_quorum;
 use crate::client::quorum_search::Quorum;
-use crate::client::ui::model::freshness::Connection;
-use crate::client::ui::model::restarts::Restarts;
-use crate::client::ui::model::{Model, ServerChecks};
-use crate::client::verbs::status::describe_missing_quorum;
 use fairlead_proto::model::traffic::MAX_WINDOW_SECONDS;
 use fairlead_proto::v1::{DataplaneRequest, GetTrafficRequest, Kind, StatusResponse};
 use futures::future::{join_all, try_join_all};

@@ -3,9 +3,9 @@
 use super::{Host, Level, Overview, Problem, State};
 use crate::client::diagnosis::check::drains::{Drain, MAINTENANCE_SECONDS, seconds_since};
 use crate::client::diagnosis::check::topic;
+use crate::client::model::Model;
+use crate::client::model::nodes::NodeReport;
 use crate::client::plural::format_age;
-use crate::client::ui::model::Model;
-use crate::client::ui::model::nodes::NodeReport;
 use fairlead_proto::v1::{Condition, MemberStatus, Node};
 use fairlead_server::machine::derive::{AGENT_NOT_RESPONDING, NODE_SHUTDOWN};
 use std::collections::{BTreeMap, BTreeSet};

@@ -19,10 +19,10 @@ pub use fetch::{Scope, fetch, try_fetch};
 pub use services::{describe_address, describe_failure, display_name};
 
 pub use crate::client::diagnosis::findings::Level;
+use crate::client::model::Model;
+use crate::client::model::nodes::NodeReport;
+use crate::client::model::services::ServiceRow;
 use crate::client::plural::{counted, format_age};
-use crate::client::ui::model::Model;
-use crate::client::ui::model::nodes::NodeReport;
-use crate::client::ui::model::services::ServiceRow;
 
 /// The key of the problem that the servers have no quorum.
 pub const QUORUM_KEY: &str = "quorum";

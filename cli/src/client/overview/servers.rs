@@ -3,9 +3,9 @@
 use super::{Level, Overview, Problem, QUORUM_KEY};
 use crate::client::diagnosis::check::topic;
 use crate::client::diagnosis::findings::Finding;
+use crate::client::model::Model;
+use crate::client::model::nodes::NodeReport;
 use crate::client::plural::{counted, list_names};
-use crate::client::ui::model::Model;
-use crate::client::ui::model::nodes::NodeReport;
 use fairlead_proto::v1::StatusResponse;
 use std::collections::BTreeSet;
 

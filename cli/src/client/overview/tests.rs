@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::client::diagnosis::workloads::tests::unit;
-use crate::client::ui::model::restarts::Restarts;
-use crate::client::ui::model::tests::{endpoint, store};
+use crate::client::model::restarts::Restarts;
+use crate::client::model::tests::{endpoint, store};
 use fairlead_proto::manifest;
 use fairlead_proto::v1::{
     BackupStatus, Endpoint, Endpoints, HostCondition, HostConditionState, InactiveState, InactiveWorkload,

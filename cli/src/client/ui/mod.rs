@@ -1,6 +1,6 @@
 //! The `ui` command: serves a read-only web page on loopback, with the caller's credentials.
 //!
-//! [`sync`] keeps a [`model::Model`] of the cluster current, [`view`] renders pages from it, and [`server`] sends them
+//! [`sync`] keeps a [`Model`] of the cluster current, [`view`] renders pages from it, and [`server`] sends them
 //! to the browser again whenever they change. The browser never reaches the cluster's API.
 //!
 //! Invariants:
@@ -10,20 +10,19 @@
 
 mod access;
 mod browser;
-pub mod model;
-pub mod route;
+mod route;
 mod server;
 mod shared;
 mod sync;
 mod view;
 
 use crate::client::failure::Failure;
+use crate::client::model::Model;
 use crate::client::output::print;
 use crate::options::GlobalOptions;
 use access::Access;
 use clap::Args;
 use data_encoding::HEXLOWER;
-use model::Model;
 use shared::Shared;
 use std::io::ErrorKind;
 use std::net::Ipv4Addr;

@@ -1,33 +1,13 @@
 //! The URLs of the pages. Pure.
 
+pub use crate::client::model::page::Page;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_decode_str, utf8_percent_encode};
 
 /// Maximum length of a name or a query value, in characters. No object has a longer name.
 pub const MAX_VALUE_CHARS: usize = 253;
 const ESCAPED_IN_PATH: &AsciiSet = &NON_ALPHANUMERIC.remove(b'-').remove(b'.');
 
-/// A page, without its filters.
-#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Page {
-    /// `/`
-    #[default]
-    Overview,
-    /// `/services`
-    Services,
-    /// `/services/NAMESPACE/NAME`
-    Service(String, String),
-    /// `/nodes`
-    Nodes,
-    /// `/nodes/NAME`
-    Node(String),
-}
-
 impl Page {
-    /// Returns the page of a Service.
-    pub fn service(namespace: &str, name: &str) -> Self {
-        Self::Service(namespace.to_owned(), name.to_owned())
-    }
-
     /// Returns the page's path.
     pub fn path(&self) -> String {
         let escape = |segment| utf8_percent_encode(segment, ESCAPED_IN_PATH);

@@ -1,10 +1,10 @@
 //! The HTTP server: embedded files, pages, and the server-sent events that keep an open page current.
 
 use super::access::{Access, Refusal};
-use super::model::Model;
 use super::route::Route;
 use super::shared::{Shared, now_ms};
 use super::view::{self, Rendered};
+use crate::client::model::Model;
 use axum::Router;
 use axum::extract::{Request, State};
 use axum::response::sse::{Event, Sse};

@@ -1,7 +1,7 @@
 //! The state that the HTTP server and the loops that follow the cluster share: the model and the open pages.
 
-use super::model::Model;
 use super::route::Page;
+use crate::client::model::Model;
 use fairlead_proto::lock::MutexExt as _;
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard};

@@ -19,7 +19,7 @@ use crate::client::fetch::{DEFAULT_CHUNK_SIZE, Filter};
 use crate::client::kinds::{Resource, SERVICES};
 use crate::client::local::{self, LocalNode};
 use crate::client::output::print;
-use crate::client::verbs::status::describe_missing_quorum;
+use crate::client::quorum::describe_missing_quorum;
 use crate::console::escape_line;
 use crate::options::GlobalOptions;
 use clap::Args;

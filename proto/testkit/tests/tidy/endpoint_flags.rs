@@ -14,6 +14,7 @@ const MARK_ACCESSORS: [&str; 5] =
 const OTHER_FIELDS: &[(&str, &str)] = &[
     ("agent/plan/src/closing.rs", "closing.unreachable"),
     ("agent/src/diagnostics/connectivity/plan.rs", "service.ready"),
+    ("cli/src/client/overview/services.rs", "summary.ready"),
     ("cli/src/client/table/rows.rs", "count.ready"),
     ("cli/src/client/verbs/top/render.rs", "endpoint.ready"),
     ("cli/src/client/verbs/top/render.rs", "it.ready"),

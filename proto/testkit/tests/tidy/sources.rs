@@ -69,7 +69,7 @@ const PURE: &[&str] = &[
     "cli/src/client/verbs/drain/traffic.rs",
     "cli/src/client/installation/plan.rs",
     "cli/src/client/ui/access.rs",
-    "cli/src/client/ui/model",
+    "cli/src/client/model",
     "cli/src/client/ui/route.rs",
     "cli/src/client/ui/view",
     "cli/src/client/diagnosis/why.rs",

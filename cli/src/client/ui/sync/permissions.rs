@@ -2,7 +2,7 @@
 
 use super::Link;
 use crate::client::failure::Failure;
-use crate::client::ui::model::scope::Permissions;
+use crate::client::model::scope::Permissions;
 use fairlead_proto::convert::is_dns1123_label;
 use futures::future::try_join_all;
 use std::collections::BTreeSet;

@@ -3,8 +3,8 @@
 use super::Link;
 use crate::client::diagnosis::check::node_facts::PROGRAMMED_TIMEOUT;
 use crate::client::failure::Failure;
-use crate::client::ui::model::Model;
-use crate::client::ui::model::restarts::Restarts;
+use crate::client::model::Model;
+use crate::client::model::restarts::Restarts;
 use crate::client::ui::route::Page;
 use crate::client::ui::shared::now_ms;
 use fairlead_proto::v1::Kind;

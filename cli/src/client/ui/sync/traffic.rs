@@ -1,8 +1,8 @@
 //! Asks for the connections to the Services of each open page.
 
 use super::Link;
+use crate::client::model::services::has_rules;
 use crate::client::traffic::total;
-use crate::client::ui::model::services::has_rules;
 use crate::client::ui::route::Page;
 use crate::client::ui::shared::now_ms;
 use fairlead_proto::model::traffic::MAX_WINDOW_SECONDS;

@@ -6,8 +6,8 @@
 use super::Link;
 use crate::client::connect::ServerPool;
 use crate::client::failure::Failure;
-use crate::client::ui::model::freshness::WatchId;
-use crate::client::ui::model::scope::Permissions;
+use crate::client::model::freshness::WatchId;
+use crate::client::model::scope::Permissions;
 use crate::client::ui::shared::now_ms;
 use fairlead_proto::v1::{EventType, Kind, Object, WatchRequest, WatchResponse};
 use std::convert::Infallible;

@@ -5,7 +5,7 @@ use super::components::{PAGE_SIZE, node_link};
 use super::{Context, endpoints};
 use crate::client::diagnosis::findings::Level;
 use crate::client::diagnosis::why::ServiceFacts;
-use crate::client::ui::model::objects::ServiceEntry;
+use crate::client::model::objects::ServiceEntry;
 use fairlead_proto::v1::{AddressAssignment, ServicePort, ServiceSpec, int_or_string};
 use maud::{Markup, html};
 

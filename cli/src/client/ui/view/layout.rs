@@ -3,7 +3,7 @@
 use super::components::{format_time, with_code};
 use super::{Context, Rendered};
 use crate::client::failure::CONNECT_PREFIX;
-use crate::client::ui::model::freshness::Connection;
+use crate::client::model::freshness::Connection;
 use crate::client::ui::route::Page;
 use maud::{DOCTYPE, Markup, html};
 

@@ -22,9 +22,9 @@ mod traffic;
 
 pub use layout::{document, error_document};
 
-use super::model::Model;
-use super::model::freshness::Connection;
 use super::route::{Page, Route};
+use crate::client::model::Model;
+use crate::client::model::freshness::Connection;
 use maud::{Markup, html};
 use serde::Serialize;
 

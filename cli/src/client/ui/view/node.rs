@@ -5,7 +5,7 @@ use super::endpoints::{is_deleted, probe_output};
 use super::{Context, nodes};
 use crate::client::diagnosis::findings::Level;
 use crate::client::diagnosis::why::pods::{not_ready_reason, pod_name};
-use crate::client::ui::model::nodes::NodeReport;
+use crate::client::model::nodes::NodeReport;
 use crate::client::ui::route::Page;
 use fairlead_proto::model::workload::{ORIGIN, SOURCE};
 use fairlead_proto::v1::{HistoryEvent, HostCondition, HostConditionState, Kind, Pod};

@@ -7,10 +7,10 @@ use crate::client::diagnosis::check::Section;
 use crate::client::diagnosis::check::timing::format_micros;
 use crate::client::diagnosis::findings::Level;
 use crate::client::diagnosis::health::Health;
+use crate::client::model::nodes::NodeReport;
 use crate::client::overview::{self, Overview};
-use crate::client::ui::model::nodes::NodeReport;
+use crate::client::quorum::describe_missing_quorum;
 use crate::client::ui::route::Page;
-use crate::client::verbs::status::describe_missing_quorum;
 use fairlead_proto::v1::{MemberStatus, StatusResponse};
 use maud::{Markup, html};
 

@@ -1,8 +1,8 @@
 //! Draws the connection and failure rates of a Service over time.
 
 use super::components::format_time;
+use crate::client::model::traffic::Point;
 use crate::client::traffic::{format_rate, share};
-use crate::client::ui::model::traffic::Point;
 use maud::{Markup, html};
 use std::fmt::Write as _;
 

@@ -5,9 +5,9 @@ use super::components::{brief, hint, node_link, unknown_badge};
 use crate::client::diagnosis::check::{self, Section};
 use crate::client::diagnosis::findings::{Finding, Level};
 use crate::client::diagnosis::health::Health;
+use crate::client::model::nodes::NodeReport;
+use crate::client::model::services::ServiceRow;
 use crate::client::plural::counted;
-use crate::client::ui::model::nodes::NodeReport;
-use crate::client::ui::model::services::ServiceRow;
 use crate::client::ui::route::{Page, Route};
 use maud::{Markup, html};
 

@@ -1,8 +1,8 @@
 //! Tests of the invariants of all pages. `deploy/test/ui` tests the pages in a browser.
 
 use super::*;
-use crate::client::ui::model::Inspection;
-use crate::client::ui::model::tests::{NOW, cluster, eject, endpoint, endpoints, pod, service, store, test_paths};
+use crate::client::model::Inspection;
+use crate::client::model::tests::{NOW, cluster, eject, endpoint, endpoints, pod, service, store, test_paths};
 use fairlead_proto::v1::{DataplaneAnswer, DataplaneDiff, NodeDataplane, PathOutcome};
 use serde_json::json;
 

@@ -2,9 +2,9 @@
 //!
 //! Scripts rely on both forms.
 
-use super::describe_missing_quorum;
 use crate::client::diagnosis::check::timing::format_micros;
 use crate::client::local::status::node_to_json;
+use crate::client::quorum::describe_missing_quorum;
 use crate::client::table::Aligner;
 use crate::client::verbs::members::TWO_VOTERS;
 use crate::console::escape_line;

@@ -15,7 +15,6 @@ use crate::client::overview::{self, Scope};
 use crate::console;
 use crate::options::GlobalOptions;
 use clap::Args;
-use fairlead_proto::v1::StatusResponse;
 use serde_json::Value;
 use std::io::{ErrorKind, IsTerminal as _};
 use summary::Screen;
@@ -82,17 +81,4 @@ async fn print_summary(global: &GlobalOptions, all: bool) -> Result<(), Failure>
         Err(error) if error.kind() != ErrorKind::BrokenPipe => Err(Failure::local(format!("cannot print: {error}"))),
         _ => Ok(()),
     }
-}
-
-/// Returns why the responding server has no quorum, or `None` if it has one.
-pub fn describe_missing_quorum(status: &StatusResponse) -> Option<String> {
-    let voters = || status.members.iter().filter(|member| member.voter);
-    let (total, reachable) = (voters().count(), voters().filter(|member| member.error.is_empty()).count());
-    let (server, needed) = (&status.server, total / 2 + 1);
-    // Count first: a leader that has lost its followers still calls itself the leader for a few seconds.
-    if reachable < needed {
-        return Some(format!("{server} reaches {reachable} of {total} voters and needs {needed}"));
-    }
-    let has_leader = status.members.iter().any(|member| member.leader);
-    (!has_leader).then(|| format!("{server} reaches {reachable} of {total} voters, but none of them is the leader"))
 }

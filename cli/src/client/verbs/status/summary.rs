@@ -4,7 +4,7 @@
 
 use crate::client::overview::{Level, Overview, Problem, State};
 use crate::client::plural::counted;
-use crate::styled::{Line, Style};
+use crate::console::styled::{Line, Style};
 
 /// A narrower screen gets lines of this width all the same.
 const MIN_COLUMNS: usize = 40;
@@ -248,7 +248,7 @@ fn fit_columns(texts: &[Vec<String>], columns: usize) -> Vec<usize> {
     widths
 }
 
-impl From<Level> for crate::styled::Color {
+impl From<Level> for crate::console::styled::Color {
     fn from(level: Level) -> Self {
         match level {
             Level::Ok => Self::Green,

@@ -3,7 +3,7 @@
 use super::summary::{Screen, render};
 use crate::client::overview::tests::{Cluster, Copy};
 use crate::client::overview::{Level, Overview, Problem, judge_without_quorum};
-use crate::styled;
+use crate::console::styled;
 use fairlead_proto::v1::InactiveState;
 use fairlead_server::machine::derive::HOST_UNREACHABLE;
 use proptest::prelude::*;

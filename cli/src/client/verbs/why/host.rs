@@ -10,7 +10,7 @@ use crate::client::diagnosis::workloads;
 use crate::client::failure::Failure;
 use crate::client::local::{self, LocalNode};
 use crate::client::output::print;
-use crate::client::verbs::status::describe_missing_quorum;
+use crate::client::quorum::describe_missing_quorum;
 use crate::console::escape_line;
 use crate::options::GlobalOptions;
 use fairlead_proto::model::Key;

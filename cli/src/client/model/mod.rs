@@ -1,9 +1,10 @@
-//! Everything that the pages and `status` show, and the findings derived from it. Pure.
+//! Everything that the web UI and `status` show, and the findings derived from it. Pure.
 
 pub mod freshness;
 mod labels;
 pub mod nodes;
 pub mod objects;
+pub mod page;
 pub mod restarts;
 pub mod scope;
 pub mod services;
@@ -11,17 +12,17 @@ pub mod services;
 pub mod tests;
 pub mod traffic;
 
-use super::route::Page;
 use crate::client::diagnosis::check::resolution::Expected;
 use crate::client::diagnosis::check::{Section, cluster, versions};
 use crate::client::diagnosis::exposure::Exposure;
 use crate::client::diagnosis::findings::{Finding, any_wrong};
 use crate::client::diagnosis::paths::PathTests;
+use crate::client::quorum::describe_missing_quorum;
 use crate::client::revisions::Revision;
-use crate::client::verbs::status::describe_missing_quorum;
 use fairlead_proto::v1::{HistoryEvent, NodeDataplane, StatusResponse, TrafficReport, WaitProgrammedResponse};
 use freshness::{Connection, Freshness};
 use objects::Objects;
+use page::Page;
 use scope::Scope;
 use std::collections::BTreeMap;
 use std::sync::Arc;

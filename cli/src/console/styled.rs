@@ -1,6 +1,6 @@
 //! Lines with colours, for a terminal. Their text is escaped, so only the styles can drive it. Pure.
 
-use crate::console::escape_line;
+use super::escape_line;
 use clap::builder::styling;
 
 pub use styling::AnsiColor as Color;

@@ -2,6 +2,7 @@
 
 use super::Model;
 use super::objects::ServiceEntry;
+use super::page::Page;
 use crate::client::diagnosis::check::{Section, addresses};
 use crate::client::diagnosis::findings::{Finding, Level};
 use crate::client::diagnosis::health::{Health, first_problem};
@@ -11,7 +12,6 @@ use crate::client::diagnosis::why::nodes::outage;
 use crate::client::diagnosis::why::{ServiceFacts, check_backends, check_dataplanes, check_traffic, diagnose_service};
 use crate::client::diagnosis::workloads;
 use crate::client::traffic::total;
-use crate::client::ui::route::Page;
 use fairlead_proto::v1::{Service, TrafficFigures};
 use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
