@@ -68,7 +68,7 @@ pub fn apply(root: Command) -> Command {
     let mut template = "Kubernetes Services for plain hosts.\n\n{usage-heading} {usage}\n\n".to_owned();
     for (heading, commands) in FIRST_SCREEN {
         template += &format!("{header}{heading}:{header:#}\n");
-        for (name, summary) in commands.iter().filter(|(name, _)| root.find_subcommand(name).is_some()) {
+        for (name, summary) in commands {
             template += &format!("  {literal}{name:8}{literal:#}  {summary}\n");
         }
         template.push('\n');
@@ -134,6 +134,9 @@ mod tests {
 
     #[test]
     fn first_screen_fits_a_terminal_and_begins_with_status() {
+        for (name, _) in FIRST_SCREEN.iter().flat_map(|(_, commands)| *commands) {
+            assert!(crate::command_tree().find_subcommand(name).is_some(), "{name}");
+        }
         for words in [&["fairlead"][..], &["fairlead", "-h"], &["fairlead", "--help"], &["fairlead", "help"]] {
             let first = help(words);
             assert!(first.lines().count() < 24 && first.lines().all(|line| line.len() <= 80), "{first}");
