@@ -235,13 +235,6 @@ impl Failure {
     }
 }
 
-/// Returns true if a server's message names a missing quorum or leader. Servers have no code for that.
-pub fn blames_quorum(message: &str) -> bool {
-    ["no quorum:", "no quorum confirmed", "no quorum has", "no leader is elected"]
-        .iter()
-        .any(|words| message.contains(words))
-}
-
 /// Describes all [`Failure::Unserved`] among `failures` in one line. Returns `None` if there are none.
 pub fn summarize_unserved(failures: &[Failure]) -> Option<String> {
     let mut counts = BTreeMap::<&str, usize>::new();

@@ -2,7 +2,7 @@
 //!
 //! Invariant: it only adds to the failure's text, so an unknown outcome stays unknown and the exit code stays the same.
 
-use crate::client::failure::{Failure, blames_quorum};
+use crate::client::failure::Failure;
 use crate::options::GlobalOptions;
 use fairlead_proto::v1::StatusResponse;
 use std::time::Duration;
@@ -10,6 +10,16 @@ use std::time::Duration;
 /// How long a failed command waits for the members' status. A server gives the others one second to respond.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
 const NEXT_STEP: &str = "hint: `fairlead status` shows which servers are down; Services keep working meanwhile";
+const NEXT_STEP_WITHOUT_ROLE: &str =
+    "hint: the servers may have no quorum; an administrator can see that with `fairlead status`";
+
+/// What a server says about the quorum.
+enum Quorum {
+    Lost(String),
+    /// The caller lacks the cluster-wide role that the question needs.
+    Hidden,
+    NotKnownToBeLost,
+}
 
 /// Returns why the responding server has no quorum, or `None` if it has one.
 pub fn describe_missing_quorum(status: &StatusResponse) -> Option<String> {
@@ -26,23 +36,34 @@ pub fn describe_missing_quorum(status: &StatusResponse) -> Option<String> {
 
 /// Returns the text of `failure`, between its cause and the next step if the quorum is to blame.
 pub async fn explain(global: &GlobalOptions, failure: &Failure) -> String {
-    let reason = if failure.is_not_served() { find_missing_quorum(global).await } else { None };
-    add_explanation(failure.text(), reason.as_deref())
+    let quorum = if failure.is_not_served() { ask(global).await } else { Quorum::NotKnownToBeLost };
+    add_explanation(failure.text(), &quorum)
 }
 
-/// Asks a server. That needs no quorum, but a cluster-wide role.
-async fn find_missing_quorum(global: &GlobalOptions) -> Option<String> {
-    let servers = global.session().ok()?.servers;
-    let status = tokio::time::timeout(STATUS_TIMEOUT, servers.status()).await.ok()?.ok()?;
-    describe_missing_quorum(&status).filter(|_| !status.members.is_empty())
-}
-
-fn add_explanation(text: String, reason: Option<&str>) -> String {
-    match reason {
-        Some(reason) => format!("error: the servers have no quorum: {reason}\n{text}\n{NEXT_STEP}"),
-        None if blames_quorum(&text) && !text.contains("would have no quorum") => format!("{text}\n{NEXT_STEP}"),
-        None => text,
+async fn ask(global: &GlobalOptions) -> Quorum {
+    let Ok(session) = global.session() else { return Quorum::NotKnownToBeLost };
+    match tokio::time::timeout(STATUS_TIMEOUT, session.servers.status()).await {
+        Ok(Ok(status)) if !status.members.is_empty() => {
+            describe_missing_quorum(&status).map_or(Quorum::NotKnownToBeLost, Quorum::Lost)
+        }
+        Ok(Err(failure)) if failure.is_forbidden() => Quorum::Hidden,
+        _ => Quorum::NotKnownToBeLost,
     }
+}
+
+fn add_explanation(text: String, quorum: &Quorum) -> String {
+    match quorum {
+        Quorum::Lost(reason) => format!("error: the servers have no quorum: {reason}\n{text}\n{NEXT_STEP}"),
+        Quorum::Hidden => format!("{text}\n{NEXT_STEP_WITHOUT_ROLE}"),
+        Quorum::NotKnownToBeLost if blames_quorum(&text) => format!("{text}\n{NEXT_STEP}"),
+        Quorum::NotKnownToBeLost => text,
+    }
+}
+
+/// Returns true if `text` repeats a server's complaint about the quorum. That is all that a node's own commands have.
+fn blames_quorum(text: &str) -> bool {
+    let complaints = ["unavailable: no quorum", "no quorum confirmed", "no quorum has", "no leader is elected"];
+    complaints.iter().any(|words| text.contains(words))
 }
 
 #[cfg(test)]
@@ -50,13 +71,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn adds_the_next_step_only_if_the_quorum_is_lost() {
+    fn adds_the_next_step_only_if_the_quorum_may_be_lost() {
         let unknown = "error: the outcome is unknown: no response";
-        assert_eq!(add_explanation(unknown.into(), None), unknown);
-        let explained = add_explanation(unknown.into(), Some("n1 reaches 1 of 3"));
+        let explained = add_explanation(unknown.into(), &Quorum::Lost("n1 reaches 1 of 3".into()));
         assert_eq!(explained, format!("error: the servers have no quorum: n1 reaches 1 of 3\n{unknown}\n{NEXT_STEP}"));
-        assert!(add_explanation("The cluster is unavailable: no leader is elected".into(), None).ends_with(NEXT_STEP));
-        let refusal = "without n2 the cluster would have no quorum: of the 2 other voters, 1 responded";
-        assert_eq!(add_explanation(refusal.into(), None), refusal);
+        assert!(add_explanation(unknown.into(), &Quorum::Hidden).ends_with(NEXT_STEP_WITHOUT_ROLE));
+        let complaint = "The cluster is unavailable: no leader is elected";
+        assert!(add_explanation(complaint.into(), &Quorum::NotKnownToBeLost).ends_with(NEXT_STEP));
+        for text in [unknown, "without n2 the cluster would have no quorum: of the 2 other voters, 1 responded"] {
+            assert_eq!(add_explanation(text.into(), &Quorum::NotKnownToBeLost), text);
+        }
     }
 }

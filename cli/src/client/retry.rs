@@ -40,6 +40,8 @@ const MAX_BACKOFF: Duration = Duration::from_secs(1);
 const MIN_ATTEMPT_TIME: Duration = Duration::from_millis(100);
 /// How long to wait for the response to a read before also sending it to the next server, in case the first one hangs.
 const HEDGE_DELAY: Duration = Duration::from_secs(1);
+/// The start of the message of an attempt that has timed out.
+const NO_RESPONSE: &str = "No response from the server";
 
 /// The kind of a request, which determines how it is retried.
 pub(super) enum RequestKind {
@@ -111,7 +113,7 @@ impl ServerPool {
         let mut in_flight = FuturesUnordered::new();
         let mut busy_servers = BTreeSet::new();
         // The last attempt is usually cut short by the deadline, which says nothing about the cause.
-        let mut quorum_error = None;
+        let mut known_cause = None;
         for round in 1_usize.. {
             let index = self.current_index.load(Ordering::Relaxed) % self.known.count().max(1);
             if busy_servers.insert(index) {
@@ -133,9 +135,9 @@ impl ServerPool {
             };
             busy_servers.remove(&index);
             if let Attempt::Retryable(message) | Attempt::OutcomeUnknown(ConnectionError { message, .. }) = &attempt
-                && failure::blames_quorum(message)
+                && !message.starts_with(NO_RESPONSE)
             {
-                quorum_error = Some(message.clone());
+                known_cause = Some(message.clone());
             }
             match attempt {
                 Attempt::Success(response) => {
@@ -185,7 +187,11 @@ impl ServerPool {
         if connected && last_error.cause == ConnectionCause::Other {
             last_error.cause = ConnectionCause::NotServed;
         }
-        let message = unknown_outcome.and_then(|cause| kind.unknown_outcome_message(&quorum_error.unwrap_or(cause)));
+        let cause = unknown_outcome.map(|cause| match known_cause {
+            Some(known) if cause.starts_with(NO_RESPONSE) => format!("{cause}. Another attempt ended with: {known}"),
+            _ => cause,
+        });
+        let message = cause.and_then(|cause| kind.unknown_outcome_message(&cause));
         Err(message.map_or(Failure::Connection(last_error), Failure::UnknownOutcome))
     }
 
@@ -251,7 +257,7 @@ impl ServerPool {
             }
             Ok(Err(status)) => status,
             Err(()) => {
-                let message = format!("No response from the server {address} within {attempt_timeout:.1?}");
+                let message = format!("{NO_RESPONSE} {address} within {attempt_timeout:.1?}");
                 return Attempt::OutcomeUnknown(message.into());
             }
         };

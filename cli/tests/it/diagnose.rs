@@ -283,7 +283,8 @@ async fn check_reports_a_service_without_endpoints_and_fails_if_it_selects_a_pod
 #[tokio::test]
 async fn why_fails_without_waiting_for_a_read_that_needs_the_lost_quorum() {
     let mock = start_mock(None).await;
-    mock.state.lock().unwrap().read_reactions.push_back(Reaction::Hang);
+    // One read looks the name up, and one begins the diagnosis.
+    mock.state.lock().unwrap().read_reactions.extend([Reaction::Hang, Reaction::Hang]);
     mock.state.lock().unwrap().status.members[0].leader = false;
     let output = fairlead(&[&mock], &["why", "web"], "").await;
     assert!(output.code == 1 && output.stdout.contains("[wrong] the servers have no quorum"), "{output:?}");
