@@ -138,18 +138,24 @@ fn next_command(name: &str, findings: &[Finding]) -> String {
     hint.unwrap_or_else(|| format!("fairlead describe host {name}"))
 }
 
-fn render_text(name: &str, findings: &[Finding]) -> String {
-    let lines: String = findings.iter().map(|finding| finding.render(false)).collect();
-    let verdict = match main_problem(findings) {
+fn verdict(name: &str, findings: &[Finding]) -> String {
+    match main_problem(findings) {
         Some(problem) if problem.level == Level::Wrong => format!("{name} has a problem: {}", problem.text),
         Some(problem) => format!("{name} needs attention: {}", problem.text),
         None if findings.iter().any(|finding| finding.incomplete) => {
             format!("no problem was found on {name}, but not everything could be examined")
         }
         None => format!("{name} is healthy"),
-    };
-    let next = next_command(name, findings);
-    format!("host {name}\n{lines}Verdict: {}\nNext: {}\n", escape_line(&verdict), escape_line(&next))
+    }
+}
+
+fn render_text(name: &str, findings: &[Finding]) -> String {
+    let lines: String = findings.iter().map(|finding| finding.render(false)).collect();
+    let text = format!("host {name}\n{lines}Verdict: {}\n", escape_line(&verdict(name, findings)));
+    match main_problem(findings) {
+        Some(_) => format!("{text}Next: {}\n", escape_line(&next_command(name, findings))),
+        None => text,
+    }
 }
 
 fn to_json(name: &str, findings: &[Finding]) -> Value {
@@ -157,6 +163,7 @@ fn to_json(name: &str, findings: &[Finding]) -> Value {
         "host": name,
         "works": !any_wrong(findings.iter()),
         "findings": findings.iter().map(Finding::to_json).collect::<Vec<_>>(),
+        "verdict": verdict(name, findings),
         "next": next_command(name, findings),
     })
 }
@@ -170,8 +177,8 @@ mod tests {
         let drained = Finding::warn("it is drained", "fairlead uncordon h1");
         let untested = Finding::unexamined("traffic was not tested", "try again");
         for (findings, expected) in [
-            (vec![Finding::ok("fine")], "h1 is healthy\nNext: fairlead describe host h1\n"),
-            (vec![untested.clone()], "not everything could be examined\nNext: fairlead describe host h1\n"),
+            (vec![Finding::ok("fine")], "h1 is healthy\n"),
+            (vec![untested.clone()], "not everything could be examined\n"),
             (vec![untested, drained.clone()], "needs attention: it is drained\nNext: fairlead uncordon h1\n"),
             (vec![drained, explain_outage("h1", HOST_UNREACHABLE)], "fairlead delete host h1\n"),
             (vec![explain_outage("h1", AGENT_NOT_RESPONDING)], "on h1: systemctl status fairlead-agent\n"),
