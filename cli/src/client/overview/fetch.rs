@@ -32,6 +32,9 @@ const DIRECT_TIMEOUT: Duration = Duration::from_secs(1);
 /// How long a node that lacks the latest change gets to program it. Nodes that keep up cost no time.
 const PROGRAMMED_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// Maximum number of results of [`find_degraded`].
+const MAX_DEGRADED: usize = 10;
+
 /// What the caller adds to the cluster's facts.
 #[derive(Default)]
 pub struct Scope {
@@ -116,6 +119,18 @@ pub async fn try_fetch(servers: &ServerPool, scope: Scope) -> Result<Overview, F
         service.connections_per_second.get_or_insert(0.0);
     }
     Ok(overview)
+}
+
+/// Returns the first few problems of Services that work with fewer copies than they should, and that no failed host or
+/// program explains. `check` finds all other problems by itself, including that objects cannot be listed.
+pub async fn find_degraded(servers: &ServerPool, status: &StatusResponse) -> Vec<Problem> {
+    let mut model = Model::default();
+    if load_objects(servers, "", &mut model).await.is_err() {
+        return Vec::new();
+    }
+    model.status = Some(status.clone());
+    let is_degraded = |problem: &Problem| problem.level == Level::Warn && problem.key.starts_with("service/");
+    judge_now(&model).problems.into_iter().filter(is_degraded).take(MAX_DEGRADED).collect()
 }
 
 fn judge_now(model: &Model) -> Overview {

@@ -15,7 +15,7 @@ mod services;
 #[cfg(test)]
 pub mod tests;
 
-pub use fetch::{Scope, fetch, try_fetch};
+pub use fetch::{Scope, fetch, find_degraded, try_fetch};
 pub use services::{describe_address, describe_failure, display_name};
 
 pub use crate::client::diagnosis::findings::Level;

@@ -16,6 +16,7 @@ use crate::client::installation;
 use crate::client::installation::preflight::{self, Preview};
 use crate::client::local::{self, LocalNode};
 use crate::client::output::print;
+use crate::client::overview;
 use crate::options::GlobalOptions;
 use crate::options::service_cidr::{configured_service_cidr, service_cidr};
 use clap::builder::FalseyValueParser;
@@ -129,6 +130,15 @@ async fn check_backends(
     workloads::section(&inactive, failed.iter()).into_iter().chain(endpoints::evaluate(&others, &backends)).collect()
 }
 
+/// Returns the Services that have a ready endpoint but are degraded, as `status` judges them.
+async fn degraded_services(servers: &ServerPool, status: &StatusResponse) -> Option<Section> {
+    let to_finding = |problem: overview::Problem| {
+        Finding::problem(problem.text, problem.next.unwrap_or_default()).with_topic(topic::ENDPOINTS)
+    };
+    let findings: Vec<Finding> = overview::find_degraded(servers, status).await.into_iter().map(to_finding).collect();
+    (!findings.is_empty()).then(|| Section::new("copies", findings))
+}
+
 fn to_json(sections: &[Section], nodes: Vec<Value>) -> Value {
     json!({
         "ok": count_findings(sections, Level::Wrong) == 0,
@@ -230,6 +240,7 @@ async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Valu
     let outdated = versions::evaluate(&status, installation::installed_version(&status));
     sections.extend(outdated.map(|finding| Section::new("versions", vec![finding])));
     sections.extend(check_backends(&servers, services, &backends).await);
+    sections.extend(degraded_services(&servers, &status).await);
     sections.extend(app_label::section(service_facts::find_left_out(&servers, services).await));
     sections.extend(addresses::evaluate(services.iter()));
     sections.extend(exposure);
