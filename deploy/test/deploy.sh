@@ -32,6 +32,7 @@ rows=() json=() title="" begun=0 result=FAILED
 . ./deploy_engines.sh
 . ./deploy_help.sh
 . ./deploy_firewalls.sh
+. ./deploy_verdicts.sh
 . ./deploy_week.sh
 . ./deploy_crashes.sh
 . ./deploy_notifications.sh

@@ -43,6 +43,11 @@ serves_everywhere() { answers_are "$1" "flh1:$2 flh2:$2 flh3:$2"; }
 
 finds_nothing() { is_well flh1 && ! grep -q -e '\[warn' -e '\[wrong' "$run/section.log"; }
 expect_all_is_well() { within 60 "check finds a problem: $(on flh1 fairlead check | grep -A 2 -e '\[warn' -e '\[wrong' || true)" finds_nothing; }
+expect_calm() {
+  expect_all_is_well
+  expect_verdict "All is well" "All is well"
+  expect_no_message
+}
 reports() {
   on flh1 "fairlead $1" > "$run/section.log" 2>&1 || true
   grep -q -- "$2" "$run/section.log"
@@ -114,7 +119,7 @@ week_host_by_host() {
   for host in $three; do succeeds "$host" 'systemctl restart shop'; done
   within 30 "a restarted unit does not return" serves_everywhere shop 2
   load_held "fairlead restart for the unit and a recreated container, and systemctl restart"
-  expect_all_is_well
+  expect_calm
 }
 
 week_all_at_once() {
@@ -131,7 +136,7 @@ week_all_at_once() {
     -e release=4 > "$run/section.log" 2>&1 < /dev/null || { cat "$run/section.log"; fail "the recipe's playbook fails"; }
   expect_version shop 4
   load_held "systemctl restart, fairlead restart, and the Ansible recipe"
-  expect_all_is_well
+  expect_calm
 }
 
 # Prints the hosts whose unit was switched to a release.
@@ -140,7 +145,7 @@ hosts_with_release() {
   for host in $three; do [ "$(on "$host" readlink /srv/shop/current)" != "releases/$1" ] || echo "$host"; done | xargs
 }
 
-# bad_release VERSION REASON LOG_LINE
+# bad_release VERSION REASON LOG_LINE PROBLEM
 bad_release() {
   local first
   [ "$(exit_codes_of "echo $1 > /srv/shop/next; fairlead restart shop --timeout 8s -- ./deploy.sh")" = "1 1 1" ] ||
@@ -151,19 +156,21 @@ bad_release() {
   said "$3"
   said "restart of shop.service on $first has failed"
   within 30 "why does not name the host with the release $1" reports "why shop" "$first"
+  expect_problem "$4.*$first" "1 problem needs attention"
   succeeds "$first" 'echo 4 > /srv/shop/next'
   example 'sudo fairlead restart shop -- ./deploy.sh' "$first" "curl -sf http://$first:8000/"
   expect_version shop 4
+  expect_message "^ended: $4"
 }
 
 week_bad_releases() {
   step "bad releases, on all hosts at once"
   week_load flh3
-  bad_release broken "statuscode: 500" "starting version broken"
-  bad_release crashing "is not running" "the configuration is missing"
+  bad_release broken "statuscode: 500" "starting version broken" "shop is degraded: pod shop-"
+  bad_release crashing "is not running" "the configuration is missing" "shop.service failed on "
   succeeds_on_all 'fairlead restart shop'
   load_held "each stops at the first host, and the others go on once that is repaired"
-  expect_all_is_well
+  expect_calm
 }
 
 week_crash() {
@@ -177,10 +184,13 @@ week_crash() {
     said "journalctl -u shop"
   done
   reports "why shop" "Next: on flh2: journalctl" || fail "why does not suggest the log"
+  expect_problem "shop.service failed on flh2 (signal KILL)" "1 problem needs attention"
+  status_says "shop $shop_address:80 2/3 [0-9]* degraded" || fail "status does not count the copies"
   succeeds flh2 'fairlead restart shop'
   expect_version shop 4
+  expect_message "^ended: shop.service failed on flh2"
   load_held "only requests in flight fail, and the crash is named" "$crashed"
-  expect_all_is_well
+  expect_calm
 }
 
 week_reboots() {
@@ -188,17 +198,62 @@ week_reboots() {
   for host in $three; do
     step "maintenance of $host"
     week_load "$other"
-    succeeds "$other" "fairlead drain node $host"
-    reports check "drain node $host --undo" || fail "check does not mention the drain"
+    succeeds "$other" "fairlead drain $host"
+    reports check "fairlead uncordon $host" || fail "check does not mention the drain"
     $hosts shutdown "$host"
+    viewer=$other eventually_says status_says "^All is well.* $host has been drained.* drained, "
     boot_host "$host"
-    succeeds "$other" "fairlead drain node $host --undo"
+    succeeds "$other" "fairlead uncordon $host"
     within 30 "the container does not return" serves_everywhere cache 2
     expect_version shop 4
     load_held "drained, rebooted and returned"
-    expect_all_is_well
+    expect_calm
     other=$host
   done
+}
+
+week_stopped_service() {
+  step "every copy is stopped"
+  succeeds_on_all 'systemctl stop shop'
+  answers_are shop failed || fail "a stopped Service answers"
+  expect_problem "shop is down: none of its copies runs" "Something is wrong"
+  succeeds_on_all 'systemctl start shop'
+  within 30 "the units do not return" serves_everywhere shop 4
+  expect_message "^ended: shop is down"
+  expect_calm
+  held "status, check, the UI and one message say that it is down"
+}
+
+week_power_cuts() {
+  local host viewer=flh3
+  for host in $three; do
+    step "a power cut of $host"
+    $hosts cut "$host"
+    expect_problem "$host went down" "Something is wrong"
+    status_says "$host [0-9.]* server down for .* cache $cache_address:80 2/3 " || fail "status does not show the dead host"
+    succeeds "$viewer" 'curl -sf -m 5 http://shop/ && curl -sf -m 5 http://cache/'
+    boot_host "$host"
+    within 60 "the container does not return" serves_everywhere cache 2
+    expect_message "^ended: $host went down"
+    expect_calm
+    held "one problem and one message, although two Services lost a copy"
+    viewer=$host
+  done
+}
+
+week_lost_quorum() {
+  step "two servers are stopped"
+  succeeds flh2 'systemctl stop fairlead-server'
+  succeeds flh3 'systemctl stop fairlead-server'
+  eventually_says status_says "^1 problem: no quorum, because flh2 and flh3 do not respond"
+  eventually_says check_concludes "Something is wrong"
+  expect_version shop 4
+  expect_message "^began: no quorum"
+  succeeds flh2 'systemctl start --no-block fairlead-server'
+  succeeds flh3 'systemctl start fairlead-server'
+  expect_message "^ended: no quorum"
+  expect_calm
+  held "traffic goes on, and the last server sends the message"
 }
 
 week_withdrawal() {
@@ -222,13 +277,17 @@ phase_week() {
     succeeds flh1 "fairlead wait service/$name --for=condition=AddressAnnounced"
     within 30 "not every host serves $name" serves_everywhere "$name" 1
   done
-  expect_all_is_well
+  set_up_receiver
+  expect_calm
   held "both are exposed"
   week_host_by_host
   week_all_at_once
   week_bad_releases
   week_crash
   week_reboots
+  week_stopped_service
+  week_power_cuts
+  week_lost_quorum
   week_withdrawal
 }
 

@@ -157,7 +157,7 @@ up() {
 down() {
   local name left=""
   for name in $(names); do power_off "$name"; done
-  for name in "$run"/upstream-*.pid; do [ ! -e "$name" ] || kill "$(cat "$name")" 2> /dev/null || true; done
+  for name in "$run"/upstream-*.pid "$run/receiver.pid"; do [ ! -e "$name" ] || kill "$(cat "$name")" 2> /dev/null || true; done
   ip netns del flh-sw 2> /dev/null || true
   rm -rf "$run"
   left=$(ip netns list | grep -o '^flh[^ ]*' || true; grep -o " $run[^ ]*" /proc/mounts || true)
