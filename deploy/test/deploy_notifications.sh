@@ -71,10 +71,10 @@ notifications_of_a_host() {
   held "its death and its return are reported, and the log has no URL"
 }
 
-# Prints the titles that the servers have given to logger.
+# Prints the titles that the servers in `running` have given to logger.
 logged_titles() {
   local host
-  for host in $three; do on "$host" 'journalctl -t receiver -o cat'; done | grep '^Fairlead' || true
+  for host in ${running:-$three}; do on "$host" 'journalctl -t receiver -o cat'; done | grep '^Fairlead' || true
 }
 
 logged_titles_are() { [ "$(logged_titles | grep -c -- "$1")" = "$2" ]; }
@@ -95,6 +95,28 @@ notifications_of_a_cut_off_server() {
   held "the majority reports it, and it reports no lost quorum"
 }
 
+notifications_after_a_power_cut() {
+  local sender running other before
+  step "notifications after the sender's power is cut"
+  sender=$(on flh1 fairlead notify status | awk '/sends/ {print $1}')
+  running=$(xargs -n 1 <<< "$three" | grep -v -x "$sender" | xargs)
+  other=${running%% *}
+  # The others need a moment to learn of the latest message.
+  sleep 3
+  before=$(logged_titles | grep -c . || true)
+  $hosts cut "$sender"
+  within 90 "no message about $sender arrives" logged_titles_are . $((before + 1))
+  logged_titles | grep -q "problem: $sender went down" || fail "the messages are: $(logged_titles)"
+  succeeds "$other" 'fairlead create service clusterip idle --tcp 80'
+  within 90 "a new problem is not reported" logged_titles_are 'problem: idle' 1
+  succeeds "$other" 'fairlead delete service idle'
+  within 90 "no problem ends while a host is off" logged_titles_are 'resolved: idle' 1
+  $hosts boot "$sender"
+  within 120 "the return of $sender is not reported" logged_titles_are "resolved: $sender went down" 1
+  logged_titles_are . $((before + 4)) || fail "there are other messages: $(logged_titles)"
+  held "another server takes over, and reports other problems meanwhile"
+}
+
 phase_notifications() {
   local host has_no_secret='! grep -rs -e example.com -e logger /etc/fairlead'
   for host in $three; do provide "$host" linked; done
@@ -105,6 +127,7 @@ phase_notifications() {
   notifications_by_program
   notifications_of_a_host
   notifications_of_a_cut_off_server
+  notifications_after_a_power_cut
   step "the end of notifications"
   example 'sudo fairlead notify remove' flh1 'fairlead notify status | grep -w off'
   succeeds flh3 "fairlead join --role agent && $has_no_secret"
