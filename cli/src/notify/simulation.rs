@@ -246,13 +246,16 @@ fn short_problem_is_silent_and_a_crash_loop_is_one_problem() {
     world.problems.clear();
     world.add("notifications/failing");
     assert_eq!(world.settle(), [""; 0]);
-    for _ in 0..50 {
-        world.add("loop");
-        world.run(DELAY_S / 4);
-        world.problems.clear();
-        world.run(DELAY_S / 4);
+    // The shorter time is that between two looks.
+    for seconds in [DELAY_S / 8, DELAY_S / 4] {
+        for _ in 0..50 {
+            world.add("loop");
+            world.run(seconds);
+            world.problems.clear();
+            world.run(seconds);
+        }
+        assert_eq!(world.settle(), ["began loop", "ended loop"]);
     }
-    assert_eq!(world.settle(), ["began loop", "ended loop"]);
 }
 
 #[test]

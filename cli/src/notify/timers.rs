@@ -17,6 +17,8 @@ pub struct Timer {
     pub elapsed: Duration,
     /// When it started, in seconds since the Unix epoch.
     pub since: i64,
+    /// The latest look counted for it.
+    has_advanced: bool,
 }
 
 /// The running timers, by the problem's key.
@@ -50,7 +52,9 @@ impl Timers {
                 return true;
             }
             timer.elapsed = timer.elapsed.saturating_sub(step / RECOVERY_SLOWDOWN);
-            !timer.elapsed.is_zero()
+            // A new timer is at zero, and would never start for a problem that only every second look finds.
+            let has_advanced = std::mem::take(&mut timer.has_advanced);
+            has_advanced || !timer.elapsed.is_zero()
         });
     }
 
@@ -71,9 +75,10 @@ impl Timers {
 fn advance(timers: &mut BTreeMap<String, Timer>, key: &str, step: Duration, since: i64) -> Timer {
     if let Some(timer) = timers.get_mut(key) {
         timer.elapsed = timer.elapsed.saturating_add(step);
+        timer.has_advanced = true;
         return *timer;
     }
-    let timer = Timer { elapsed: Duration::ZERO, since };
+    let timer = Timer { elapsed: Duration::ZERO, since, has_advanced: true };
     if timers.len() < MAX_PROBLEMS || key == super::QUORUM_KEY {
         timers.insert(key.to_owned(), timer);
     }
