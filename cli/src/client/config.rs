@@ -201,6 +201,7 @@ type ClientAuth = (Credentials, Option<UserToken>);
 /// Fails if the context, cluster or user does not exist, an address is malformed, a token would be sent in plaintext,
 /// or there is no CA and plaintext was not requested.
 pub fn resolve(overrides: &Overrides<'_>, file: Option<&ClientConfig>) -> Result<Target, Failure> {
+    let is_configured = file.is_some() || !overrides.servers.is_empty();
     let empty = ClientConfig::default();
     let file = file.unwrap_or(&empty);
     let context = file.context(overrides.context)?;
@@ -237,15 +238,14 @@ pub fn resolve(overrides: &Overrides<'_>, file: Option<&ClientConfig>) -> Result
         None => None,
     };
     if !insecure && auth.is_none() {
-        let is_server_named = cluster.is_some() || !overrides.servers.is_empty();
-        return Err(Failure::local(describe_missing_credentials(is_server_named.then_some(servers.as_slice()))));
+        return Err(Failure::local(describe_missing_credentials(is_configured.then_some(servers.as_slice()))));
     }
     let (credentials, token) = auth.unzip();
     let token = token.flatten();
     Ok(Target { servers, namespace, namespace_given: overrides.namespace.is_some(), credentials, token })
 }
 
-/// Explains why a command has no CA. `servers` are those that the user has named, if any.
+/// Explains why a command has no CA. `servers` is `None` if the user has neither named one nor has a configuration.
 fn describe_missing_credentials(servers: Option<&[String]>) -> String {
     if let Some(servers) = servers {
         return format!(

@@ -116,7 +116,7 @@ fn commands_use_running_dev_only_when_unconfigured() {
     assert!(shell.error("fairlead --context prod get svc").contains("does not exist"));
 
     dev.0.kill_9();
-    assert!(shell.error("fairlead get svc").contains("--insecure"), "a killed instance must not be used");
+    assert!(shell.error("fairlead get svc").contains("no cluster is set up"), "a killed instance must not be used");
 }
 
 #[test]
