@@ -13,8 +13,7 @@ class Receiver(BaseHTTPRequestHandler):
     def do_POST(self) -> None:
         message = json.loads(self.rfile.read(int(self.headers["Content-Length"])))
         with Path(sys.argv[3]).open("a", encoding="utf-8") as file:
-            for problem in message["problems"]:
-                file.write(f"{message['event']}: {problem['text']}\n")
+            file.writelines(f"{message['event']}: {problem['text']}\n" for problem in message["problems"])
         self.send_response(204)
         self.end_headers()
 

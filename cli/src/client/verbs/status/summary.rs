@@ -1,6 +1,7 @@
 //! Lays an [`Overview`] out for one screen: the verdict, the problems, the hosts and the Services. Pure.
 //!
-//! Invariant: no line is wider than the screen. What does not fit its height is left out, the healthy first.
+//! Invariant: unless everything is shown, no line is wider than the screen, and what does not fit its height is left out,
+//! the healthy first. If everything is shown, no name is cut, so that it can be copied and searched for.
 
 use crate::client::overview::{Level, Overview, Problem, State};
 use crate::client::plural::counted;
@@ -58,8 +59,9 @@ pub fn render(overview: &Overview, screen: Screen) -> Vec<Line> {
     let left = rows.saturating_sub(lines.len() + first_step.len());
     // Each table gets half, and what the other one does not need.
     let host_rows = hosts.height().min((left / 2).max(left.saturating_sub(services.height())));
-    lines.extend(hosts.render(screen.columns, host_rows));
-    lines.extend(services.render(screen.columns, left.saturating_sub(host_rows)));
+    let table_columns = if screen.rows.is_some() { screen.columns } else { usize::MAX };
+    lines.extend(hosts.render(table_columns, host_rows));
+    lines.extend(services.render(table_columns, left.saturating_sub(host_rows)));
     lines.extend(first_step);
     lines
 }
@@ -108,7 +110,7 @@ fn render_list(items: &[Problem], noun: &str, screen: Screen, rows: usize) -> Ve
 
 /// Breaks `text` into lines at spaces, and adds the `next` command in brackets, on one line if it fits.
 fn wrap(text: &str, next: Option<&str>, indent: &str, screen: Screen) -> Vec<Line> {
-    let mut lines = break_words(&Line::escape(text), indent, screen.columns);
+    let mut lines = break_words(&Line::escape(text), indent, screen);
     if screen.rows.is_some() && lines.len() > MAX_PROBLEM_LINES {
         let rest = lines.split_off(MAX_PROBLEM_LINES - 1).concat();
         lines.push(shorten(&rest, screen.columns));
@@ -120,7 +122,7 @@ fn wrap(text: &str, next: Option<&str>, indent: &str, screen: Screen) -> Vec<Lin
             lines.push(last.with(" ", Style::NONE).with(&command, Style::DIM));
         }
         last => {
-            let parts = break_words(&command, "", screen.columns - indent.len());
+            let parts = break_words(&command, "", Screen { columns: screen.columns - indent.len(), ..screen });
             lines.extend(last);
             lines.extend(parts.iter().map(|part| Line::default().with(indent, Style::NONE).with(part, Style::DIM)));
         }
@@ -128,10 +130,10 @@ fn wrap(text: &str, next: Option<&str>, indent: &str, screen: Screen) -> Vec<Lin
     lines
 }
 
-fn break_words(text: &str, indent: &str, columns: usize) -> Vec<String> {
+fn break_words(text: &str, indent: &str, Screen { columns, rows }: Screen) -> Vec<String> {
     let mut lines: Vec<String> = Vec::new();
     for word in text.split_whitespace() {
-        let word = shorten(word, columns - indent.len());
+        let word = if rows.is_some() { shorten(word, columns - indent.len()) } else { word.to_owned() };
         match lines.last_mut() {
             Some(line) if width(line) + 1 + width(&word) <= columns => *line = format!("{line} {word}"),
             Some(_) => lines.push(format!("{indent}{word}")),

@@ -52,6 +52,15 @@ fn without_quorum() {
 }
 
 #[test]
+fn showing_everything_cuts_no_name() {
+    let (mut overview, name) = (large_cluster().judge(), "n".repeat(100));
+    overview.services[299].name.clone_from(&name);
+    overview.add(Problem::new("key", Level::Wrong, format!("{name} is down"), format!("fairlead why {name}")));
+    let text = styled::render(&render(&overview, Screen { columns: 80, rows: None }), false);
+    assert_eq!((text.matches(&name).count(), text.matches(" healthy\n").count()), (3, 302));
+}
+
+#[test]
 fn only_the_styles_drive_the_terminal() {
     let mut overview = Cluster::new(3).judge();
     overview.add(Problem::new("key", Level::Wrong, "a\u{1b}[2Jb", ""));
