@@ -27,13 +27,17 @@ const DEFAULT_ROWS: usize = 24;
 /// Flags of `status`.
 #[derive(Args, Debug)]
 pub struct StatusArgs {
-    /// Output format: summary, or the details of the members and nodes as table, json or yaml [default: summary on a
-    /// terminal, else table]
-    #[arg(short, long)]
-    output: Option<String>,
+    /// Output format: summary, or the details of the members and nodes as table, json or yaml. A terminal gets the
+    /// summary by default, and a pipe the table
+    #[arg(short, long, default_value = default_format(), default_value_if("all", "true", "summary"))]
+    output: String,
     /// Print the summary with every problem, host and Service, and not only those that fit the screen
     #[arg(long)]
     all: bool,
+}
+
+fn default_format() -> &'static str {
+    if std::io::stdout().is_terminal() { "summary" } else { "table" }
 }
 
 type Renderer = fn(&Value) -> Result<String, Failure>;
@@ -43,8 +47,7 @@ type Renderer = fn(&Value) -> Result<String, Failure>;
 /// # Errors
 /// Fails if the output format is unknown or no server responds. A problem in the cluster is no failure.
 pub async fn run(global: &GlobalOptions, args: &StatusArgs) -> Result<(), Failure> {
-    let default_format = if args.all || std::io::stdout().is_terminal() { "summary" } else { "table" };
-    let render: Option<Renderer> = match args.output.as_deref().unwrap_or(default_format) {
+    let render: Option<Renderer> = match args.output.as_str() {
         "summary" => return print_summary(global, args.all).await,
         "table" | "wide" | "" => None,
         "json" => Some(to_json_string),
