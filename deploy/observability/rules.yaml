@@ -17,7 +17,7 @@ groups:
     labels: {severity: warning}
     annotations:
       summary: Prometheus is not scraping {{ $value }} member{{ if ne $value 1.0 }}s{{ end }} of cluster {{ $labels.job }}.
-      description: Find them with `fairlead member list`. Restart them, or run `fairlead member remove NAME` if they are permanently gone.
+      description: Find them with `fairlead member list`. Restart them, or run `fairlead delete host NAME` if they are permanently gone.
       runbook: deploy/observability/README.md#fairleadserversmissing
   - alert: FairleadNoServers
     expr: absent(fairlead_raft_is_leader)

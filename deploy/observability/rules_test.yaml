@@ -35,7 +35,7 @@ tests:
     - exp_labels: {job: "fairlead", severity: "warning"}
       exp_annotations:
         summary: "Prometheus is not scraping 1 member of cluster fairlead."
-        description: "Find them with `fairlead member list`. Restart them, or run `fairlead member remove NAME` if they are permanently gone."
+        description: "Find them with `fairlead member list`. Restart them, or run `fairlead delete host NAME` if they are permanently gone."
         runbook: deploy/observability/README.md#fairleadserversmissing
 - name: FairleadNoServers
   interval: 1m

@@ -50,7 +50,7 @@ pub(super) fn judge(model: &Model, reports: &[NodeReport<'_>], now_s: i64, overv
             let text = format!("{name} has been {}", drain.describe());
             overview.add(Problem::new(format!("drain/{name}"), Level::Note, text, format!("fairlead uncordon {name}")));
         }
-        let outage_state = parts.outage().map(|outage| report_outage(name, &parts, outage, now_s, overview));
+        let outage_state = parts.outage().map(|outage| report_outage(model, name, &parts, outage, now_s, overview));
         let is_silent = parts.report.is_some_and(|report| report.is_silent);
         let has_fault = !is_silent && report_faults(name, &parts, overview);
         troubles.silent.extend(is_silent.then(|| name.to_owned()));
@@ -141,11 +141,21 @@ impl Parts<'_> {
 }
 
 /// Adds the problem that a host or a daemon is down, and returns the host's state.
-fn report_outage(name: &str, parts: &Parts<'_>, outage: Outage, now_s: i64, overview: &mut Overview) -> State {
+fn report_outage(
+    model: &Model,
+    name: &str,
+    parts: &Parts<'_>,
+    outage: Outage,
+    now_s: i64,
+    overview: &mut Overview,
+) -> State {
     let inspect = |units: &str| format!("on {name}: systemctl status {units}");
+    // For `why`, a Service wins over a host of the same name.
+    let is_ambiguous = model.objects.namespaces.values().any(|namespace| namespace.services.contains_key(name));
+    let why = if is_ambiguous { format!("fairlead why host {name}") } else { format!("fairlead why {name}") };
     let (text, state, next) = match outage {
-        Outage::Host => (format!("{name} went down"), "down", format!("fairlead why {name}")),
-        Outage::Shutdown => (format!("{name} was shut down"), "off", format!("fairlead why {name}")),
+        Outage::Host => (format!("{name} went down"), "down", why),
+        Outage::Shutdown => (format!("{name} was shut down"), "off", why),
         Outage::BothDaemons => (
             format!("the server and the agent on {name} stopped responding"),
             "daemons down",
