@@ -143,7 +143,7 @@ pub enum Verb {
     Dataplane(dataplane::DataplaneVerb),
     /// Trace a packet through a node's rules
     Trace(verbs::trace::TraceArgs),
-    /// Diagnose a Service or a host, and suggest the next step; exits with 1 if a problem is found
+    /// Diagnose a Service or a host, and suggest the next step; exits with 1 if a check fails, but not for a warning
     Why(verbs::why::WhyArgs),
     /// Check the cluster, or this host with --pre; exits with 1 if a check fails and 2 if the checks cannot run
     Check(verbs::check::CheckArgs),

@@ -136,6 +136,12 @@ pub fn log_command(workload: &InactiveWorkload) -> Option<String> {
     (!workload.removed).then(|| format!("{engine}{connection} logs --tail {LOG_LINES} {}", quote(container)))
 }
 
+/// Returns the command that starts a stopped unit on its node.
+pub fn start_command(workload: &InactiveWorkload) -> Option<String> {
+    let is_startable = is_unit(workload) && workload.state() == InactiveState::Stopped && !workload.removed;
+    is_startable.then(|| format!("systemctl start {}", quote(&workload.program)))
+}
+
 /// Says where a workload's log is.
 pub fn log_hint(workload: &InactiveWorkload) -> String {
     match log_command(workload) {

@@ -2,7 +2,9 @@
 
 use super::ServiceFacts;
 use crate::client::diagnosis::findings::Finding;
-use crate::client::diagnosis::workloads::{blame_failures, describe, evaluate_with_details, selected_by};
+use crate::client::diagnosis::workloads::{
+    blame_failures, describe, evaluate_with_details, selected_by, start_command,
+};
 use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::v1::{InactiveState, Service};
 
@@ -22,7 +24,11 @@ pub(super) fn explain_outage(facts: &ServiceFacts, service: &Service, has_pods: 
     // The stopped copies have findings of their own.
     let jobs = copies.iter().filter(|copy| copy.state() == InactiveState::Completed);
     let details = jobs.take(super::MAX_LISTED).map(|job| describe(job)).collect();
-    let hint = format!("fairlead get workloads -n {}", facts.namespace);
+    let startable = copies.iter().find_map(|copy| Some((&copy.node, start_command(copy)?)));
+    let hint = match startable {
+        Some((node, command)) => format!("on {node}: {command}"),
+        None => format!("fairlead get workloads -n {}", facts.namespace),
+    };
     Some(
         Finding::wrong("none of the Service's workloads is running, so it has no endpoint", hint).with_details(details),
     )
@@ -63,5 +69,7 @@ mod tests {
         }
         let next = diagnose_service(&facts(InactiveState::Failed)).next_command;
         assert_eq!(next, "on host2: journalctl -u web.service -n 50");
+        let next = diagnose_service(&facts(InactiveState::Stopped)).next_command;
+        assert_eq!(next, "on host2: systemctl start web.service");
     }
 }
