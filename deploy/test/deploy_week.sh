@@ -202,6 +202,7 @@ week_reboots() {
     reports check "fairlead uncordon $host" || fail "check does not mention the drain"
     $hosts shutdown "$host"
     viewer=$other eventually_says status_says "^All is well.* $host has been drained.* drained, "
+    viewer=$other eventually_says check_concludes "Only drained hosts are down"
     boot_host "$host"
     succeeds "$other" "fairlead uncordon $host"
     within 30 "the container does not return" serves_everywhere cache 2

@@ -41,6 +41,8 @@ pub enum Impact {
     Outage,
     /// A failure that concerns only hosts that are off. They have no clients, so no Service is degraded by it.
     HostsOff,
+    /// A host is down, but it was drained for that. It still fails scripts, which must not take another one down.
+    Maintenance,
 }
 
 /// The result of one check.
@@ -133,7 +135,11 @@ impl Finding {
 
     /// Returns whether the answer to "is everything all right?" is no because of this finding.
     pub fn is_problem(&self) -> bool {
-        self.level == Level::Wrong || matches!(self.impact, Impact::Problem | Impact::Outage)
+        match self.impact {
+            Impact::Problem | Impact::Outage => true,
+            Impact::Maintenance => false,
+            Impact::ByLevel | Impact::HostsOff => self.level == Level::Wrong,
+        }
     }
 
     /// Renders the finding as indented lines, including the hint if `with_hint` is true.

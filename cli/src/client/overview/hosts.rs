@@ -1,7 +1,7 @@
 //! Judges each host by its server and its agent together. Pure.
 
 use super::{Host, Level, Overview, Problem, State};
-use crate::client::diagnosis::check::drains::{Drain, MAINTENANCE_SECONDS, seconds_since};
+use crate::client::diagnosis::check::drains::{Drain, is_in_maintenance, seconds_down};
 use crate::client::diagnosis::check::topic;
 use crate::client::model::Model;
 use crate::client::model::nodes::NodeReport;
@@ -166,11 +166,9 @@ fn report_outage(
         }
         Outage::Agent => (format!("the agent on {name} stopped responding"), "agent down", inspect("fairlead-agent")),
     };
-    let age_seconds = parts.unreadiness().and_then(|condition| seconds_since(&condition.last_transition_time, now_s));
-    let drain = parts.node.and_then(|node| Drain::of(node, now_s));
+    let age_seconds = parts.node.and_then(|node| seconds_down(node, now_s));
     // A host is drained in order to be rebooted. If it stays away, the cluster lacks it all the same.
-    let absence_seconds = age_seconds.or(drain.and_then(|drain| drain.age_seconds));
-    let is_maintenance = drain.is_some() && absence_seconds.is_some_and(|seconds| seconds < MAINTENANCE_SECONDS);
+    let is_maintenance = parts.node.is_some_and(|node| is_in_maintenance(node, now_s));
     let level = if is_maintenance { Level::Note } else { Level::Wrong };
     overview.add(Problem { age_seconds, ..Problem::new(key(name), level, text, next) });
     match age_seconds {

@@ -5,8 +5,8 @@ use crate::client::diagnosis::check::endpoints::{Backends, BackendsByService};
 use crate::client::diagnosis::check::host::Roles;
 use crate::client::diagnosis::check::node_facts::{self, PROGRAMMED_TIMEOUT};
 use crate::client::diagnosis::check::{
-    Section, addresses, cluster, cluster_facts, compact, count_findings, endpoints, explanations, host, host_facts,
-    nodes, overlaps, render_sections, service_facts, tolerate_service_faults, topic, versions,
+    Section, addresses, cluster, cluster_facts, compact, count_findings, drains, endpoints, explanations, host,
+    host_facts, nodes, overlaps, render_sections, service_facts, tolerate_service_faults, topic, versions,
 };
 use crate::client::diagnosis::findings::{Finding, Level, TextOrJson};
 use crate::client::diagnosis::paths::service_path;
@@ -248,15 +248,20 @@ async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Valu
     sections.extend((!traffic.is_empty()).then(|| Section::new("traffic", traffic)));
     let outside = crate::client::diagnosis::check::conditions::check_pod_network(&status.nodes);
     sections.extend(outside.map(|finding| Section::new("pod network", vec![finding])));
-    if status.machine_version >= POLICY_VERSION {
+    // That request would wait for a quorum until its timeout.
+    if status.machine_version >= POLICY_VERSION && ServerPool::reaches_majority(&status) {
         sections.extend(check_policies(&servers).await);
     }
     let mut node_results = nodes::evaluate(&status, revision, &dataplanes);
     nodes::note_responding_hosts(&mut node_results, &node_facts::responding_hosts(&servers, &status.nodes).await);
-    nodes::add_drains(&mut node_results, &node_facts::list_nodes(&servers).await, jiff::Timestamp::now().as_second());
+    let (node_objects, now_s) = (node_facts::list_nodes(&servers).await, jiff::Timestamp::now().as_second());
+    nodes::add_drains(&mut node_results, &node_objects, now_s);
     nodes::add_resolution(&mut node_results, expected.as_ref(), &dataplanes);
     nodes::add_path_failures(&mut node_results, &tests);
     sections.extend(nodes::sections(&node_results));
+    for (name, _) in node_objects.iter().filter(|(_, node)| drains::is_in_maintenance(node, now_s)) {
+        drains::excuse(&mut sections, name);
+    }
     if let Some(advice) = installation::moved_server_advice().filter(|_| global.config.is_none()) {
         let finding = Finding::wrong("this host's server cannot run", advice).with_topic(topic::MEMBERS);
         sections.insert(0, Section::new("this host", vec![finding]));

@@ -2,7 +2,7 @@
 
 use super::{Section, summarize, topic};
 use crate::client::diagnosis::check::resolution::format_addresses;
-use crate::client::diagnosis::findings::{Finding, Level};
+use crate::client::diagnosis::findings::{Finding, Impact, Level};
 use crate::client::plural::{counted, counted_as};
 
 /// How the name of a node's section begins.
@@ -13,11 +13,14 @@ pub fn render(sections: &[Section]) -> String {
     format!("{body}{} To see every check, pass --all.\n", conclude(sections))
 }
 
-/// Like the summary for scripts, but does not call all well while `status` reports a problem.
+/// Like the summary for scripts, but agrees with `status` on what is a problem.
 fn conclude(sections: &[Section]) -> String {
     let summary = summarize(sections).trim_end().to_owned();
-    let problems = sections.iter().flat_map(|section| &section.findings).filter(|it| it.is_problem()).count();
-    if problems > 0 && summary.starts_with("All is well") {
+    let findings = || sections.iter().flat_map(|section| &section.findings);
+    let problems = findings().filter(|finding| finding.is_problem()).count();
+    if problems == 0 && findings().any(|finding| finding.impact == Impact::Maintenance) {
+        "Only drained hosts are down.".to_owned()
+    } else if problems > 0 && summary.starts_with("All is well") {
         format!("{} attention.", counted_as(problems, "problem needs", "problems need"))
     } else {
         summary
@@ -112,7 +115,6 @@ mod tests {
 
     #[test]
     fn all_is_not_well_with_a_failed_copy_or_a_service_that_is_down() {
-        use crate::client::diagnosis::findings::Impact;
         let conclusion = |finding| conclude(&[Section::new("workloads", vec![finding])]);
         assert_eq!(conclusion(Finding::warn("old", "")), "All is well, with 1 warning.");
         assert_eq!(conclusion(Finding::problem("failed", "")), "1 problem needs attention.");

@@ -1,14 +1,14 @@
 //! Notices nodes that were left drained. Pure.
 
-use crate::client::diagnosis::check::topic;
-use crate::client::diagnosis::findings::Finding;
+use crate::client::diagnosis::check::{Section, topic};
+use crate::client::diagnosis::findings::{Finding, Impact, Level};
 use crate::client::plural::format_age;
 use fairlead_proto::model::annotations::DRAIN;
 use fairlead_proto::v1::Node;
 use fairlead_server::machine::internal::DRAINED_SINCE;
 
 /// How long ordinary maintenance takes, in seconds. A longer drain may have been forgotten.
-pub const MAINTENANCE_SECONDS: u64 = 3_600;
+const MAINTENANCE_SECONDS: u64 = 3_600;
 
 /// The drain of a node.
 #[derive(Clone, Copy, Debug)]
@@ -37,6 +37,34 @@ pub fn seconds_since(time: &str, now_s: i64) -> Option<u64> {
     Some(u64::try_from(now_s.saturating_sub(then_s)).unwrap_or(0))
 }
 
+/// Returns whether a node is drained, and has not been down for longer than ordinary maintenance takes.
+pub fn is_in_maintenance(node: &Node, now_s: i64) -> bool {
+    let Some(drain) = Drain::of(node, now_s) else { return false };
+    seconds_down(node, now_s).or(drain.age_seconds).is_some_and(|seconds| seconds < MAINTENANCE_SECONDS)
+}
+
+/// Returns for how long a node has not been ready.
+pub fn seconds_down(node: &Node, now_s: i64) -> Option<u64> {
+    let conditions = &node.status.as_ref()?.conditions;
+    let unready = conditions.iter().find(|condition| condition.is_readiness() && !condition.is_true())?;
+    seconds_since(&unready.last_transition_time, now_s)
+}
+
+/// Marks the findings that the host `name` is down as expected, and replaces their advice to remove it.
+pub fn excuse(sections: &mut [Section], name: &str) {
+    for section in sections {
+        let is_its_node = section.name == format!("node {name}");
+        for finding in section.findings.iter_mut().filter(|finding| finding.level == Level::Wrong) {
+            let is_its_server = finding.topic == topic::MEMBERS && finding.text.starts_with(&format!("{name} "));
+            if is_its_server || (is_its_node && finding.topic == topic::NODES) {
+                finding.impact = Impact::Maintenance;
+                finding.hint =
+                    format!("{name} is drained for maintenance; once it is up, run `fairlead uncordon {name}`");
+            }
+        }
+    }
+}
+
 /// Returns a reminder for a drained node, which becomes a warning once the drain has outlasted ordinary maintenance.
 pub fn evaluate(node: &Node, now_s: i64) -> Option<Finding> {
     let (drain, name) = (Drain::of(node, now_s)?, &node.metadata.as_ref()?.name);
@@ -52,7 +80,6 @@ pub fn evaluate(node: &Node, now_s: i64) -> Option<Finding> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::diagnosis::findings::Level;
     use fairlead_proto::v1::ObjectMeta;
 
     #[test]
