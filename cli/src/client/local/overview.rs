@@ -36,6 +36,8 @@ pub async fn fetch(local: &LocalNode) -> Overview {
     let (peers, traffic) = from_servers.unwrap_or_default();
     judge_hosts(&local.name, &peers, &mut overview);
     judge_services(local, traffic.as_ref(), &mut overview);
+    let limit = "a node does not see the copies that have failed on other hosts";
+    overview.add(Problem::new("scope", Level::Note, limit, "on a server: fairlead status"));
     overview.sort();
     overview
 }

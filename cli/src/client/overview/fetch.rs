@@ -7,9 +7,11 @@ use crate::client::connect::ServerPool;
 use crate::client::diagnosis::check::Section;
 use crate::client::diagnosis::check::cluster::{CertificateValidity, check_expiry, node_certificates};
 use crate::client::diagnosis::check::cluster_facts::list_certificates;
+use crate::client::diagnosis::why::nodes::outage;
 use crate::client::failure::Failure;
 use crate::client::installation::installed_version;
 use crate::client::model::freshness::Connection;
+use crate::client::model::objects::Objects;
 use crate::client::model::restarts::Restarts;
 use crate::client::model::{Model, ServerChecks};
 use crate::client::quorum::describe_missing_quorum;
@@ -94,6 +96,11 @@ pub async fn try_fetch(servers: &ServerPool, scope: Scope) -> Result<Overview, F
         return Ok(judge_without_quorum(&model));
     }
 
+    if has_missed_a_failure(&model, &status) {
+        model.objects = Objects::default();
+        load_objects(servers, "", &mut model).await?;
+    }
+
     let now = Timestamp::now();
     certificates.extend(scope.certificate.into_iter().chain(node_certificates(&status)));
     let findings = certificates.iter().map(|certificate| check_expiry(certificate, now.as_second())).collect();
@@ -131,6 +138,12 @@ pub async fn find_degraded(servers: &ServerPool, status: &StatusResponse) -> Vec
     model.status = Some(status.clone());
     let is_degraded = |problem: &Problem| problem.level == Level::Warn && problem.key.starts_with("service/");
     judge_now(&model).problems.into_iter().filter(is_degraded).take(MAX_DEGRADED).collect()
+}
+
+/// Returns whether a host failed after the objects were listed. Its server delays the status, so that is likely.
+fn has_missed_a_failure(model: &Model, status: &StatusResponse) -> bool {
+    let silent = status.nodes.iter().filter(|node| !node.live);
+    silent.filter_map(|node| model.objects.nodes.get(&node.name)).any(|object| outage(object).is_none())
 }
 
 fn judge_now(model: &Model) -> Overview {

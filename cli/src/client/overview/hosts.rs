@@ -108,7 +108,7 @@ impl Parts<'_> {
         // Only a host that runs refuses a connection. The word is the C library's.
         let does_host_respond = server_error.is_some_and(|error| error.contains("refused"))
             || (self.member.is_some() && server_error.is_none())
-            || reason.is_none_or(|reason| reason == AGENT_NOT_RESPONDING);
+            || reason.map_or(server_error.is_none(), |reason| reason == AGENT_NOT_RESPONDING);
         match (server_error.is_some(), is_agent_silent) {
             (false, false) => None,
             (true, false) => Some(Outage::Server),

@@ -16,6 +16,7 @@ const MAX_NAMED: usize = 4;
 pub(super) fn judge(model: &Model, nodes: &[NodeReport<'_>], overview: &mut Overview) {
     let Some(status) = &model.status else { return };
     report_alarms(status, overview);
+    note_last_margin(status, overview);
     let sections = model.server_sections();
     let mut warnings = BTreeSet::new();
     for finding in sections.iter().flat_map(|section| &section.findings) {
@@ -27,7 +28,7 @@ pub(super) fn judge(model: &Model, nodes: &[NodeReport<'_>], overview: &mut Over
         if finding.is_problem() {
             overview.add(Problem::new(key_of(finding), finding.level, describe(finding), CHECK_COMMAND));
         } else if finding.is_advice {
-            overview.add(Problem::new(key_of(finding), Level::Note, finding.text.clone(), ""));
+            overview.add(Problem::new(key_of(finding), Level::Note, finding.text.clone(), finding.hint.clone()));
         } else if finding.level == Level::Warn && finding.topic == topic::VERSIONS {
             overview.add(Problem::new(topic::VERSIONS, Level::Note, finding.text.clone(), CHECK_COMMAND));
         } else if finding.level == Level::Warn && !finding.incomplete {
@@ -57,6 +58,16 @@ pub(super) fn explain_missing_quorum(model: &Model, overview: &mut Overview) {
     };
     let text = format!("no quorum, because {cause}. Traffic goes on, but changes and failover do not");
     overview.add(Problem::new(QUORUM_KEY, Level::Wrong, text, CHECK_COMMAND));
+}
+
+/// Warns before the next server is taken down, when one is missing already.
+fn note_last_margin(status: &StatusResponse, overview: &mut Overview) {
+    let voters = || status.members.iter().filter(|member| member.voter);
+    let (total, running) = (voters().count(), voters().filter(|member| member.error.is_empty()).count());
+    if running < total && running == total / 2 + 1 {
+        let text = format!("{running} of {total} servers run; if another one stops, so do changes and failover");
+        overview.add(Problem::new("margin", Level::Note, text, ""));
+    }
 }
 
 fn report_alarms(status: &StatusResponse, overview: &mut Overview) {

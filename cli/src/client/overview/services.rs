@@ -125,7 +125,7 @@ fn node_of(pod: &Pod) -> &str {
     pod.spec.as_ref().map_or("", |spec| spec.node_name.as_str())
 }
 
-/// Adds a problem for each unit or container that has failed, and a note for each that was stopped.
+/// Adds a problem for each unit or container that has failed, and a note for each that was stopped while its Service works.
 fn report_workloads(model: &Model, rows: &[&ServiceRow<'_>], troubles: &Troubles, overview: &mut Overview) {
     for workload in model.objects.inactive.iter().map(Arc::as_ref) {
         let owner = rows.iter().find(|row| !selected_by(&row.entry.service, [workload]).is_empty());
@@ -140,7 +140,7 @@ fn report_workloads(model: &Model, rows: &[&ServiceRow<'_>], troubles: &Troubles
                 problem.next = Some(format!("fairlead why {}", display_name(row.namespace, row.name)));
             }
             overview.add(problem);
-        } else if workload.state() == InactiveState::Stopped {
+        } else if workload.state() == InactiveState::Stopped && !owner.is_some_and(|row| is_down(row)) {
             overview.add(Problem::new(workload_key(workload), Level::Note, workloads::describe(workload), ""));
         }
     }
@@ -169,6 +169,9 @@ fn explain_outage(facts: &ServiceFacts) -> String {
     let copies: Vec<_> =
         facts.service.iter().flat_map(|it| selected_by(it, facts.inactive.iter().map(Arc::as_ref))).collect();
     match (facts.pods.len(), copies.as_slice()) {
+        (0, [only]) if only.state() == InactiveState::Stopped && !only.removed => {
+            format!("{} is stopped on {}", describe_program(only), only.node)
+        }
         (0, [only]) => workloads::describe(only),
         (0, [_, ..]) => "none of its copies runs".to_owned(),
         (2.., _) => "none of its copies is ready".to_owned(),
@@ -219,7 +222,12 @@ fn describe_rest(
 /// Returns a finding's text, or its detail if that names the only pod or endpoint concerned.
 fn describe_finding(finding: &Finding) -> String {
     match finding.details.as_slice() {
-        [only] if only.starts_with("pod ") || only.contains(" is ejected on ") => only.clone(),
+        // What stands between the pod and the probe's output is Kubernetes' wording for a container that is not ready.
+        [only] if only.starts_with("pod ") => match (only.split_once(": "), only.split_once("probe failed: ")) {
+            (Some((pod, _)), Some((_, output))) => format!("{pod} fails its probe: {output}"),
+            _ => only.clone(),
+        },
+        [only] if only.contains(" is ejected on ") => only.clone(),
         _ => finding.text.clone(),
     }
 }

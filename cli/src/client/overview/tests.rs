@@ -174,6 +174,16 @@ fn a_dead_host_is_one_problem_that_names_the_services_it_took() {
 }
 
 #[test]
+fn a_host_whose_server_and_agent_have_just_gone_silent_is_down() {
+    let mut cluster = Cluster::new(3);
+    cluster.status().members[2].error = "no response within 1 s".into();
+    cluster.status().nodes[2].server.clear();
+    assert_eq!(cluster.judge().verdict(), "1 problem: host3 went down");
+    cluster.status().members[2].error = "connection refused".into();
+    assert_eq!(cluster.judge().hosts[2].state.text, "daemons down");
+}
+
+#[test]
 fn another_fault_is_not_hidden_behind_a_dead_host() {
     let mut cluster = Cluster::new(3);
     cluster.silence(3, HOST_UNREACHABLE, 300);
@@ -227,7 +237,8 @@ fn a_stop_is_a_problem_only_if_it_was_the_last_copy() {
     cluster.add_inactive("db", 2, InactiveState::Stopped);
     assert_eq!((cluster.keys().len(), cluster.judge().notes.len()), (0, 1));
     cluster.set_service("db", &[], 0.0);
-    assert_eq!(cluster.judge().verdict(), "1 problem: db is down: db.service is stopped on host2 (for 3 minutes)");
+    assert_eq!(cluster.judge().verdict(), "1 problem: db is down: db.service is stopped on host2");
+    assert_eq!(cluster.judge().notes, []);
 }
 
 #[test]

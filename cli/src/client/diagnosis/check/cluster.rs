@@ -161,7 +161,10 @@ fn check_quorum(members: &[MemberStatus]) -> Option<Finding> {
     }
     match total {
         1 => Some(Finding::note("the cluster has a single voter and is unavailable whenever it is down")),
-        2 => Some(Finding::advice("2 voters tolerate no failure; add a third server")),
+        2 => Some(Finding {
+            hint: "fairlead token create --role server --print-join-command".to_owned(),
+            ..Finding::advice("2 voters tolerate no failure; add a third server")
+        }),
         4 => Some(Finding::advice("4 voters tolerate no more failures than 3 would; use an odd number")),
         _ => None,
     }
