@@ -67,7 +67,8 @@ impl Message {
     pub fn title(&self) -> String {
         let [entry] = &self.entries[..] else { return self.headline() };
         let state = if self.event == Event::Ended { "resolved" } else { "problem" };
-        shorten(&format!("Fairlead {state}: {}", escape_line(&entry.problem.text)), MAX_TITLE_BYTES)
+        let first_sentence = entry.problem.text.split(". ").next().unwrap_or_default();
+        shorten(&format!("Fairlead {state}: {}", escape_line(first_sentence)), MAX_TITLE_BYTES)
     }
 
     /// Returns the body. No line starts with users' text, which a mail program could take for a command.

@@ -3,7 +3,7 @@
 //! Invariant: the node, its exposures and its rules stay. A flag that is not given keeps the earlier choice.
 
 use super::install::Installation;
-use super::join::{self, NEW_TOKEN_ADVICE, OTHER_CLUSTER};
+use super::join::{self, NEW_TOKEN_ADVICE, OTHER_CLUSTER, SERVER_TOKEN_ADVICE};
 use super::{membership, program};
 use crate::client::installation::HostArgs;
 use crate::client::installation::addresses::{self, HostAddress};
@@ -317,11 +317,7 @@ async fn describe_as_node(installed: &Installed, servers: &[String]) -> anyhow::
 async fn prepare_server(request: &Request<'_>, plan: &mut Plan, servers: &[String]) -> anyhow::Result<bool> {
     let has_server = plan.server.is_some() && has_joined(&SERVER);
     let Some(AddressedToken { token, .. }) = request.token else {
-        anyhow::ensure!(
-            has_server,
-            "a new server needs a token; {}",
-            NEW_TOKEN_ADVICE.replace("create", "create --role server")
-        );
+        anyhow::ensure!(has_server, "a new server needs a token; {SERVER_TOKEN_ADVICE}");
         return Ok(false);
     };
     // The cluster agrees only if it has no member with this name.

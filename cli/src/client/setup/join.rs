@@ -31,6 +31,8 @@ use std::net::{IpAddr, SocketAddr, TcpListener};
 use std::time::Duration;
 
 pub(super) const NEW_TOKEN_ADVICE: &str = "on a server, run `fairlead token create --print-join-command`";
+pub(super) const SERVER_TOKEN_ADVICE: &str =
+    "on a server, run `fairlead token create --role server --print-join-command`";
 pub(super) const OTHER_CLUSTER: &str =
     "this host already belongs to a cluster, so nothing was changed; to join another, run `fairlead leave` first";
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
@@ -75,7 +77,7 @@ pub async fn run(global: &GlobalOptions, args: &JoinArgs) -> anyhow::Result<()> 
             plan
         }
         earlier => {
-            let mut given = given.with_context(|| format!("no join token was given; {NEW_TOKEN_ADVICE}"))?;
+            let mut given = given.with_context(|| describe_missing_token(role == Some(true)))?;
             if !servers.is_empty() {
                 given.servers = servers;
             }
@@ -159,7 +161,8 @@ fn read_token(global: &GlobalOptions, args: &JoinArgs, needs_token: bool) -> any
         _ if std::io::stdin().is_terminal() => String::new(),
         _ => stdin()?,
     };
-    anyhow::ensure!(!text.trim().is_empty(), "no join token was given; {NEW_TOKEN_ADVICE}");
+    let is_server = matches!(args.role, Some(JoinRole::Server));
+    anyhow::ensure!(!text.trim().is_empty(), describe_missing_token(is_server));
     let given: AddressedToken = text.parse()?;
     anyhow::ensure!(
         has_joined(&AGENT) || !given.servers.is_empty() || !explicit_servers(global)?.is_empty(),
@@ -238,6 +241,10 @@ fn preflight_error(failure: Failure) -> anyhow::Error {
         return error;
     }
     anyhow::anyhow!("{error}\nIf the token's CA was retired or the cluster recreated, {NEW_TOKEN_ADVICE}.")
+}
+
+fn describe_missing_token(is_server: bool) -> String {
+    format!("no join token was given; {}", if is_server { SERVER_TOKEN_ADVICE } else { NEW_TOKEN_ADVICE })
 }
 
 fn pinned_pool(servers: &[String], token: &JoinToken, timeout: Duration) -> anyhow::Result<ServerPool> {

@@ -390,6 +390,7 @@ pub async fn user(global: &GlobalOptions, verb: UserVerb) -> Result<(), Failure>
     let credentials = Credentials { ca: response.ca, certificate: response.certificate, key };
     let Some(role) = args.role else {
         print(&certificates::render_client_config("fairlead", &args.name, &target.servers, &credentials))?;
+        eprintln!("No role was granted. To grant one, run `fairlead auth bind user:{} --role viewer`.", args.name);
         print_import_command(&args.name);
         return Ok(());
     };
@@ -406,7 +407,12 @@ pub async fn user(global: &GlobalOptions, verb: UserVerb) -> Result<(), Failure>
 
 /// Says what the new user has to do with the configuration that was just printed.
 fn print_import_command(user: &str) {
+    use std::os::unix::fs::PermissionsExt as _;
     let redirected_to = std::fs::read_link("/proc/self/fd/1").ok().filter(|path| path.is_file());
+    let is_shared = |path: &std::path::PathBuf| path.metadata().is_ok_and(|it| it.permissions().mode() & 0o044 != 0);
+    if redirected_to.as_ref().is_some_and(is_shared) {
+        eprintln!("warning: other users of this host may be able to read the file; restrict it with `chmod 600`");
+    }
     let file = redirected_to.and_then(|path| Some(path.file_name()?.to_str()?.to_owned()));
     let needs_no_quotes = |name: &String| name.chars().all(|it| it.is_ascii_alphanumeric() || "-_.@+".contains(it));
     let file = file.filter(needs_no_quotes).unwrap_or_else(|| format!("{user}.yaml"));

@@ -114,7 +114,8 @@ fn command_for_pod(workload: &WorkloadAnnotations<'_>) -> Option<String> {
     if workload.source == Source::File {
         // The pod does not name the unit that its file follows, but it has the ID of that unit's run.
         let is_id = !workload.run.is_empty() && workload.run.bytes().all(|byte| byte.is_ascii_hexdigit());
-        return is_id.then(|| format!("journalctl _SYSTEMD_INVOCATION_ID={}", workload.run));
+        // The second match adds systemd's own lines, which name the unit even if the program has written nothing.
+        return is_id.then(|| format!("journalctl _SYSTEMD_INVOCATION_ID={0} + INVOCATION_ID={0}", workload.run));
     }
     let (manager, program) = (workload.source.name().to_owned(), workload.origin.to_owned());
     log_command(&InactiveWorkload { manager, program, ..InactiveWorkload::default() })
@@ -157,7 +158,7 @@ mod tests {
         let expected = [
             "on a: journalctl -u shop.service -n 50",
             "on b: docker logs --tail 50 'shop;id'",
-            "on c: journalctl _SYSTEMD_INVOCATION_ID=0c",
+            "on c: journalctl _SYSTEMD_INVOCATION_ID=0c + INVOCATION_ID=0c",
             "on d: Fairlead does not know which program is behind pod shop-d",
             "on e: podman logs --tail 50 shop",
         ];

@@ -114,7 +114,7 @@ fn set(args: &SetArgs) -> Result<(), Failure> {
     let path = args.file.path()?;
     if args.file.notify_file.is_none() && !Installed::read().map_err(command_failure)?.server.has_data() {
         return Err(Failure::local(
-            "only servers send notifications, and this host has none; run this on each host that `fairlead member list` shows",
+            "only servers send notifications, and this host has none; run this on each server in `fairlead status`",
         ));
     }
     let settings = match (read_receiver(args).map_err(Failure::local)?, Settings::read(&path)) {
@@ -248,7 +248,9 @@ async fn status(global: &GlobalOptions) -> Result<(), Failure> {
     let rows = members.iter().map(|member| vec![member.name.clone(), receiver(member), describe_state(member)]);
     print_table(&["SERVER", "RECEIVER", "STATE"], rows)?;
     if members.iter().filter_map(|member| member.notifier.as_ref()).any(|notifier| notifier.receiver.is_empty()) {
-        eprintln!("hint: run `sudo fairlead notify set URL` on every server that has no receiver");
+        eprintln!(
+            "hint: run `sudo fairlead notify set URL` on every server; a change takes a few seconds to show here"
+        );
     }
     Ok(())
 }

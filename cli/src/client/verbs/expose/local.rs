@@ -373,7 +373,8 @@ async fn check_source(exposure: &Exposure, address: IpAddr) -> anyhow::Result<bo
             "port {port} accepts connections only on the loopback address; make the program listen on {address} too"
         );
         eprintln!(
-            "warning: nothing listens on {}; it gets traffic once something does",
+            "warning: nothing listens on {}; it gets traffic once something does. If the program listens on another \
+             port, repeat this with --target-port",
             SocketAddr::new(address, port)
         );
         is_serving = false;

@@ -132,6 +132,14 @@ pub async fn run(global: &GlobalOptions, args: &ExposeArgs) -> Result<(), Failur
     if let Some(source) = local::Source::parse(&args.target) {
         return local::run(global, args, &source).await.map_err(crate::client::installation::command_failure);
     }
+    if let [name] = args.target.as_slice()
+        && !name.contains('/')
+        && Targets::parse(&args.target).is_err()
+    {
+        return Err(Failure::local(format!(
+            "say what {name} is: `fairlead expose unit {name} --port PORT`, or `fairlead expose container {name} --port PORT`"
+        )));
+    }
     if args.remove {
         return Err(Failure::local(
             "--remove is only for a port, unit or container of this host; use `fairlead delete service`",
