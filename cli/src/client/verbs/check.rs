@@ -78,19 +78,20 @@ pub async fn run(global: &GlobalOptions, args: &CheckArgs) -> Result<(), Failure
     if let Some(name) = &args.explain {
         return print(&explanations::explain(name).map_err(Failure::local)?);
     }
+    let is_compact = std::io::stdout().is_terminal() && !args.all && args.output == TextOrJson::Text;
     let result = if args.pre {
         check_host(global, args).await.map(|host_sections| (host_sections, Vec::new()))
     } else if let Some(node) = LocalNode::open(global) {
         Ok((local::check::sections(&node).await, Vec::new()))
     } else {
-        check_cluster(global).await
+        check_cluster(global, is_compact).await
     };
     let (mut sections, nodes) = result.map_err(|failure| Failure::NotRun(Box::new(failure)))?;
     if args.tolerate_service_faults {
         tolerate_service_faults(&mut sections);
     }
     let ok = count_findings(&sections, Level::Wrong) == 0;
-    let render = if std::io::stdout().is_terminal() && !args.all { compact::render } else { render_sections };
+    let render = if is_compact { compact::render } else { render_sections };
     print(&args.output.render_with(|| render(&sections), || to_json(&sections, nodes))?)?;
     if ok { Ok(()) } else { Err(Failure::Silent) }
 }
@@ -215,9 +216,14 @@ fn service_range(
     Ok((service_cidr(ranges).map_err(|error| Failure::local(error.to_string()))?, origin))
 }
 
-async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Value>), Failure> {
+async fn check_cluster(global: &GlobalOptions, is_compact: bool) -> Result<(Vec<Section>, Vec<Value>), Failure> {
     let servers = global.session()?.servers;
     let initial_status = servers.status_from_majority().await?;
+    // Without a quorum, the compact report shows only the members, and the other checks would wait for their timeouts.
+    if is_compact && !ServerPool::reaches_majority(&initial_status) {
+        let sections = check_own_address(global).into_iter().chain(cluster::evaluate_status(&initial_status, &[]));
+        return Ok((sections.collect(), Vec::new()));
+    }
     let (revision, initial_nodes) = (initial_status.revision, initial_status.nodes.clone());
     let mut sections = cluster::evaluate(&cluster_facts::collect(global, &servers, initial_status).await?);
     // The checks must also run without a quorum.
@@ -262,9 +268,13 @@ async fn check_cluster(global: &GlobalOptions) -> Result<(Vec<Section>, Vec<Valu
     for (name, _) in node_objects.iter().filter(|(_, node)| drains::is_in_maintenance(node, now_s)) {
         drains::excuse(&mut sections, name);
     }
-    if let Some(advice) = installation::moved_server_advice().filter(|_| global.config.is_none()) {
-        let finding = Finding::wrong("this host's server cannot run", advice).with_topic(topic::MEMBERS);
-        sections.insert(0, Section::new("this host", vec![finding]));
-    }
+    sections.splice(0..0, check_own_address(global));
     Ok((sections, nodes::to_json(&node_results)))
+}
+
+/// Fails if this host has lost the address of its server.
+fn check_own_address(global: &GlobalOptions) -> Option<Section> {
+    let advice = installation::moved_server_advice().filter(|_| global.config.is_none())?;
+    let finding = Finding::wrong("this host's server cannot run", advice).with_topic(topic::MEMBERS);
+    Some(Section::new("this host", vec![finding]))
 }
