@@ -90,7 +90,8 @@ fn report_alarms(status: &StatusResponse, overview: &mut Overview) {
 
 fn key_of(finding: &Finding) -> String {
     match finding.topic {
-        topic::BACKUPS => topic::BACKUPS.to_owned(),
+        // Every server fails to reach a receiver that is down.
+        topic::BACKUPS | topic::NOTIFICATIONS => finding.topic.to_owned(),
         topic => format!("{topic}/{}", lasting_part(&finding.text)),
     }
 }
