@@ -21,6 +21,9 @@ use std::path::Path;
 /// Server address used when none is configured.
 const DEFAULT_SERVER: &str = "127.0.0.1:7400";
 
+/// Where the agent of a host that has joined keeps its certificate by default.
+const NODE_CERTIFICATE: &str = "/var/lib/fairlead/agent/node.pem";
+
 /// The error of a command on a host where nothing has been set up.
 const NO_CLUSTER: &str = "no cluster is set up on this host
   To create one:        sudo fairlead init
@@ -254,7 +257,9 @@ fn describe_missing_credentials(servers: Option<&[String]>) -> String {
             servers.join(",")
         );
     }
-    let text = if Path::new("/var/lib/fairlead/agent").exists() {
+    // An agent that never joined leaves the directory too. Only root and the agent may look into that of a node.
+    let is_node = Path::new(NODE_CERTIFICATE).try_exists().unwrap_or(true);
+    let text = if is_node {
         "this host is a node, and you have no credentials for its cluster. Run this as root on a server, or import a file \
          from `fairlead user create` with `fairlead config import FILE`. Here, root can run `status`, `check` and `why`"
     } else {
