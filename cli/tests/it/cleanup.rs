@@ -231,6 +231,8 @@ fn reports_missing_net_admin_capability() {
     for mode in ["nftables", "iptables", "ipvs"] {
         let mut command = Command::new("setpriv");
         command.args(["--bounding-set", "-net_admin", FAIRLEAD, "--insecure", "--server", "127.0.0.1:9", "agent"]);
+        let state_dir = tempfile::tempdir().unwrap();
+        command.arg("--state-dir").arg(state_dir.path());
         let output = command.args(["--mode", mode, "--node-ip", "192.0.2.1"]).output().unwrap();
         assert!(text(&output.stderr).contains("CAP_NET_ADMIN"), "{mode}: {}", text(&output.stderr));
     }
