@@ -7,6 +7,7 @@ use fairlead_server::raft::Consensus;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use tokio::runtime::Handle;
+use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 
 /// What the notifier needs of the server's configuration.
@@ -30,7 +31,9 @@ impl Notifications {
     }
 
     /// Runs the notifier until `cancel`. It has a thread of its own, so it can neither block nor crash the server.
-    pub fn start(self, consensus: Consensus, cancel: CancellationToken) {
+    ///
+    /// Wait for the task before the runtime shuts down: that thread uses the runtime's timers, and would panic.
+    pub fn start(self, consensus: Consensus, cancel: CancellationToken) -> JoinHandle<()> {
         tokio::task::spawn_blocking(move || {
             let client_config = self.has_tls.then(|| self.data_dir.join("admin.yaml"));
             let observe = async || {
@@ -43,6 +46,6 @@ impl Notifications {
             };
             let notifier = runner::run(consensus.clone(), self.file, self.data_dir.clone(), observe);
             Handle::current().block_on(cancel.run_until_cancelled(notifier));
-        });
+        })
     }
 }

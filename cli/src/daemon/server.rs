@@ -197,6 +197,9 @@ pub struct ServerArgs {
     insecure: bool,
 }
 
+/// How long the notifier has to stop. It only takes longer if a disk hangs.
+const NOTIFIER_STOP_TIMEOUT: Duration = Duration::from_secs(1);
+
 /// Runs the server until a signal stops it.
 pub async fn main(global: &GlobalOptions, args: ServerArgs) -> anyhow::Result<()> {
     let file: ServerArgs = match global.settings_file() {
@@ -224,11 +227,12 @@ pub async fn main(global: &GlobalOptions, args: ServerArgs) -> anyhow::Result<()
     let running: Arc<OnceLock<Consensus>> = Arc::default();
     let (consensus_slot, status_source) = (running.clone(), running.clone());
     let (notifications, stop_notifications) = (Notifications::new(notify_file, &config), cancel.child_token());
-    let _stop_on_return = stop_notifications.clone().drop_guard();
-    tokio::spawn(async move {
+    let notifier_guard = stop_notifications.clone().drop_guard();
+    let notifier = tokio::spawn(async move {
         if let Ok(consensus) = consensus.await {
-            notifications.start(Consensus::clone(&consensus), stop_notifications);
+            let task = notifications.start(Consensus::clone(&consensus), stop_notifications);
             let _ = consensus_slot.set(consensus);
+            let _ = task.await;
         }
     });
     let is_alive = move || {
@@ -245,6 +249,8 @@ pub async fn main(global: &GlobalOptions, args: ServerArgs) -> anyhow::Result<()
         move || status_source.get().map_or_else(|| "waiting for the other members".to_owned(), status_line);
     tokio::spawn(notify::run_notifier(ready, is_alive, render_status, cancel.clone()));
     let result = fairlead_server::run_with(config, options, cancel, Some(started)).await.context("server");
+    drop(notifier_guard);
+    let _ = tokio::time::timeout(NOTIFIER_STOP_TIMEOUT, notifier).await;
     telemetry.shutdown().await;
     result
 }
