@@ -36,7 +36,7 @@ pub struct Entry {
     pub ended: Option<i64>,
 }
 
-/// What a receiver is told at one time.
+/// One notification.
 #[derive(Clone, Debug)]
 pub struct Message {
     pub event: Event,

@@ -67,7 +67,7 @@ pub async fn connect(data_dir: &Path) -> io::Result<UnixStream> {
 pub async fn read_result(stream: UnixStream) -> Result<(), DeliveryError> {
     let mut response = Vec::new();
     let mut stream = stream.take(MAX_RESPONSE_BYTES);
-    // Another test may be under way.
+    // The server may have to finish another test first.
     let _ = tokio::time::timeout(DELIVERY_TIMEOUT * 3, stream.read_to_end(&mut response)).await;
     serde_json::from_slice(&response).map_err(|_| "the server did not report a result".to_owned())?
 }

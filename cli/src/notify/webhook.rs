@@ -80,7 +80,7 @@ async fn connect(host: &str, port: u16) -> Result<TcpStream, String> {
     connected.map(|(stream, _)| stream).map_err(|error| format!("failed to connect to the webhook: {error}"))
 }
 
-/// Reads the host's CAs anew, so that one that was added since the server started counts.
+/// Reloads the host's CAs for each message, so that a new CA needs no restart of the server.
 fn tls_connector() -> Result<TlsConnector, String> {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);

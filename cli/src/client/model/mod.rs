@@ -60,7 +60,7 @@ pub struct Model {
     pub traffic: BTreeMap<Page, ServiceTraffic>,
     /// The last minute's connections by namespace and Service, while a page lists Services.
     pub totals: BTreeMap<String, BTreeMap<String, fairlead_proto::v1::TrafficFigures>>,
-    /// The restarts that are under way.
+    /// The restarts that are in progress.
     pub restarts: restarts::Restarts,
     /// The version of this program, if this is one of the cluster's hosts.
     pub installed_version: Option<&'static str>,
