@@ -33,7 +33,14 @@ impl<T: Clone> ChunkedQueue<T> {
 
     /// Returns the items and their indexes, starting at `index`.
     pub(super) fn iter_from(&self, index: u64) -> impl Iterator<Item = (u64, &T)> {
-        (index.max(self.indexes.start)..self.indexes.end).filter_map(|index| Some((index, self.get(index)?)))
+        let (start, end) = (index.max(self.indexes.start), self.indexes.end);
+        // One look-up in the tree serves a whole chunk.
+        let numbers = start / CHUNK_SIZE..end.div_ceil(CHUNK_SIZE);
+        let chunks = numbers.filter_map(|number| Some((number * CHUNK_SIZE, self.chunks.get(&number)?)));
+        chunks.flat_map(move |(first, chunk)| {
+            let indexes = start.max(first)..end.min(first.saturating_add(CHUNK_SIZE));
+            indexes.filter_map(move |index| Some((index, chunk[offset_in_chunk(index)].as_ref()?)))
+        })
     }
 
     /// Replaces an item or appends the next one. The first item of an empty queue may have any index.

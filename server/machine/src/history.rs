@@ -7,10 +7,14 @@
 //! [`MAX_HISTORY_EVENTS`] events and, unless only the newest event remains, at most [`MAX_HISTORY_BYTES`] of encoded
 //! objects. Storage holds the same events, each written in the same batch as its change.
 //!
-//! Events are stored encoded, which takes a fifth of the memory. The newest `DECODED_EVENTS` are also cached decoded.
+//! Events are stored encoded, which takes a fifth of the memory. The first reader that decodes one of the newest
+//! `DECODED_EVENTS` leaves the result for the others, so an event that nobody reads is never kept decoded.
 //! An event between two [large Endpoints objects](crate::large_endpoints) counts and stores only what changed.
 
 mod changed_objects;
+mod decoded;
+mod dns_mark;
+pub(crate) mod entries;
 mod loader;
 mod partial_records;
 
@@ -20,21 +24,22 @@ pub use loader::HistoryLoader;
 use crate::change::encode_event;
 use crate::chunked_queue::ChunkedQueue;
 use crate::{Change, Encoded, Packed, is_stored_decoded};
+use decoded::DecodedSlot;
+use dns_mark::affects_dns;
 use fairlead_proto::internal::v1::StoredEvent;
-use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Kind, Object};
 use partial_records::{Complete, PartialRecords};
 use rpds::RedBlackTreeMapSync;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 /// Maximum number of events in the history.
 pub const MAX_HISTORY_EVENTS: u64 = 16_384;
 /// Maximum encoded size of the objects in the history, in bytes. Without it, large Endpoints objects could exhaust the
 /// memory long before [`MAX_HISTORY_EVENTS`] is reached.
 pub const MAX_HISTORY_BYTES: usize = 256 << 20;
-/// The number of newest events that are cached decoded. Thousands of up-to-date watchers and nodes read these, and
+/// The number of newest events that may be cached decoded. Thousands of up-to-date watchers and nodes read these, and
 /// would otherwise each decode them.
 const DECODED_EVENTS: u64 = 1_024;
 /// The encoded size of those events, unless only the newest is cached.
@@ -46,7 +51,7 @@ pub struct History {
     events: ChunkedQueue<Arc<Event>>,
     compacted: u64,
     bytes: usize,
-    /// The number of newest events that are cached decoded, and their [`Event::decoded_bytes`].
+    /// The number of newest events that may be cached decoded, and their [`Event::decoded_bytes`].
     decoded: (u64, usize),
     /// The revision of the latest deletion of each namespace that was deleted within the history.
     deleted_namespaces: RedBlackTreeMapSync<String, u64>,
@@ -62,8 +67,10 @@ struct Event {
     /// What differs between `old` and `new`, if both are large Endpoints objects.
     partial: Option<PartialRecords>,
     by: Arc<str>,
-    /// The decoded change, while it is among the newest [`DECODED_EVENTS`].
-    decoded: Mutex<Option<Arc<Change>>>,
+    /// False if the change certainly leaves the DNS zone as it is.
+    affects_dns: bool,
+    /// Open while the event is among the newest [`DECODED_EVENTS`].
+    decoded: DecodedSlot,
 }
 
 impl Event {
@@ -73,8 +80,7 @@ impl Event {
 
     /// Returns the change, which is partial if the event is.
     fn change(&self, revision: u64) -> Arc<Change> {
-        let cached = self.decoded.locked().clone();
-        cached.unwrap_or_else(|| {
+        self.decoded.get_or_decode(|| {
             let [old, new] = match &self.partial {
                 Some(partial) => partial.decode(self.complete()).map(Some),
                 None => [&self.old, &self.new].map(|packed| packed.as_ref().map(Packed::decode)),
@@ -87,7 +93,7 @@ impl Event {
 
     /// Returns the complete object as it was before this event.
     fn old_object(&self) -> Option<ObjectRef> {
-        let cached = self.decoded.locked().clone();
+        let cached = self.decoded.get();
         cached.map_or_else(|| self.old.as_ref().map(Packed::decode), |change| change.complete_old())
     }
 
@@ -147,14 +153,15 @@ impl History {
     ///
     /// Returns the new compaction revision if any were evicted. A large event can evict several.
     pub fn push(&mut self, change: &Arc<Change>) -> Option<u64> {
-        let decoded = Mutex::new(Some(change.clone()));
         let (at_ms, key, Encoded { old, new }) = (change.at_ms, change.key.clone(), change.encoded.clone());
         // For kinds that the state stores encoded, `old` already shares its bytes with the event that wrote it.
         let old = if is_stored_decoded(key.kind) { self.share_old_encoding(old, change.old.as_deref()) } else { old };
         let partial =
             change.may_be_partial().then(|| PartialRecords::new(change.old.as_deref(), change.new.as_deref()));
         let partial = partial.flatten().map(|partial| partial.sharing([old.as_ref(), new.as_ref()]));
-        self.add(change.revision, Event { at_ms, key, old, new, partial, by: change.by.clone(), decoded })
+        let affects_dns = affects_dns(key.kind, change.old.as_deref(), change.new.as_deref());
+        let (by, decoded) = (change.by.clone(), DecodedSlot::open());
+        self.add(change.revision, Event { at_ms, key, old, new, partial, by, affects_dns, decoded })
     }
 
     /// Returns the encoding of `old` held by the event that wrote it, so that both share one allocation. Falls back to
@@ -173,7 +180,7 @@ impl History {
         while count > 1 && (count > DECODED_EVENTS || bytes > DECODED_BYTES) {
             count -= 1;
             if let Some(event) = self.events.get(revision.saturating_sub(count)) {
-                event.decoded.locked().take();
+                event.decoded.close();
                 bytes = bytes.saturating_sub(event.decoded_bytes());
             }
         }
@@ -401,7 +408,7 @@ mod tests {
         for (revision, event) in (1..).zip(history.after(0).unwrap()) {
             assert_eq!(*event, change(revision, 0));
         }
-        let is_recent = |revision: u64| history.events.get(revision).unwrap().decoded.lock().unwrap().is_some();
+        let is_recent = |revision: u64| history.events.get(revision).unwrap().decoded.get().is_some();
         assert!(!is_recent(count - DECODED_EVENTS) && is_recent(count - DECODED_EVENTS + 1));
         let (key, other) = (Key::new(Kind::Namespace, "", "x"), Key::new(Kind::Namespace, "", "y"));
         let found =
@@ -413,6 +420,22 @@ mod tests {
             BTreeMap::from([(key.clone(), Some(object(7, 0)))])
         );
         assert_eq!(history.objects_of_kinds_at(&Kind::ALL, 0).unwrap(), BTreeMap::from([(key, None)]));
+    }
+
+    #[test]
+    fn only_recent_events_that_were_read_are_kept_decoded() {
+        let mut history = history_with(3);
+        let is_decoded = |history: &History, revision| history.events.get(revision).unwrap().decoded.get().is_some();
+        let read_second = |history: &History| history.partial_after(1).unwrap().next().unwrap();
+        assert!(Arc::ptr_eq(&read_second(&history), &read_second(&history)), "readers share one decoded change");
+        assert_eq!([1, 2, 3].map(|revision| is_decoded(&history, revision)), [false, true, false]);
+
+        let earlier = history.clone();
+        for revision in 4..=DECODED_EVENTS + 2 {
+            add(&mut history, change(revision, 0));
+        }
+        assert_eq!(*read_second(&earlier), change(2, 0));
+        assert!(!is_decoded(&history, 2), "a reader of an earlier snapshot must not fill the cache again");
     }
 
     #[test]

@@ -1,11 +1,13 @@
 //! What only Fairlead's own crates need. It is not offered to other programs, and can change in any release.
 
-use crate::State;
 use crate::derive::selects;
+use crate::history::ChangedObjects;
+use crate::{Snapshot, State};
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Kind, Pod};
 
 pub use crate::access_commands::users::{is_news, user_certificates};
+pub use crate::history::entries::{HistoryEntry, entries_after};
 
 /// The machine version from which users' certificates are recorded, and a user can be deleted.
 pub const USERS_VERSION: u32 = crate::version::USERS_VERSION;
@@ -16,6 +18,22 @@ pub const OWN_DRAIN_VERSION: u32 = crate::version::OWN_DRAIN_VERSION;
 pub const DRAINED_BY_ITSELF: &str = "node.fairlead.io/drained-by-itself";
 /// The annotation of a drained Node that says when the drain began, in RFC 3339 format.
 pub const DRAINED_SINCE: &str = "node.fairlead.io/drained-since";
+
+/// Like [`Snapshot::changed_since`], but only with the changes that `is_relevant` selects. The others are not decoded.
+///
+/// The previous value of an object is the one before its first relevant change.
+#[must_use]
+pub fn relevant_changes_since(
+    snapshot: &Snapshot,
+    revision: u64,
+    is_relevant: fn(&HistoryEntry<'_>) -> bool,
+) -> Option<ChangedObjects<'_>> {
+    if revision > snapshot.state.revision() {
+        return None;
+    }
+    let entries = entries_after(&snapshot.history, revision).ok()?;
+    Some(ChangedObjects::from_entries(&snapshot.state, entries.filter(is_relevant)))
+}
 
 /// Returns the Services that select `pod`.
 #[must_use]

@@ -1,9 +1,11 @@
 //! Pure computation of the zone's content and of the updates between revisions.
 //!
 //! Invariant: applying `changes_since(r)` to the zone at revision r yields the zone that [`build`] makes of the snapshot.
-//! An update costs O(changed objects and endpoints).
+//! An update costs O(changed objects and endpoints). It reads only the changes that the history has marked, so a field
+//! that is newly read here must also be compared in the state machine's `history/dns_mark.rs`.
 
 use crate::machine::derive::{is_finished, pod_addresses};
+use crate::machine::internal::relevant_changes_since;
 use crate::machine::ranges::Cidrs;
 use crate::machine::{Snapshot, State};
 use fairlead_proto::model::{Key, ObjectRef};
@@ -65,7 +67,7 @@ pub fn build(zone: &Zone, state: &State, history_id: &str) -> ZoneData {
 #[must_use]
 pub fn changes_since(snapshot: &Snapshot, revision: u64) -> Option<ZoneUpdate> {
     let state = &snapshot.state;
-    let changed = snapshot.changed_since(revision)?;
+    let changed = relevant_changes_since(snapshot, revision, |entry| entry.affects_dns())?;
     let others = [Kind::Namespace, Kind::Node, Kind::Pod].into_iter().flat_map(|kind| changed.of_kind(kind));
     let mut update = ZoneUpdate { revision: state.revision(), ..ZoneUpdate::default() };
     for key in others.map(|(key, _)| key).chain(&changed.services()) {

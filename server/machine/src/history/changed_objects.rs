@@ -1,5 +1,6 @@
 //! The objects that differ between an earlier revision and the current state.
 
+use super::entries::{HistoryEntry, entries_after};
 use super::{Compacted, Event, History};
 use crate::{Packed, State};
 use fairlead_proto::model::{Key, ObjectRef};
@@ -29,15 +30,20 @@ impl<'a> ChangedObjects<'a> {
     /// # Errors
     /// Returns [`Compacted`] if events after that revision have been evicted.
     pub fn new(state: &'a State, history: &'a History, revision: u64) -> Result<Self, Compacted> {
+        Ok(Self::from_entries(state, entries_after(history, revision)?))
+    }
+
+    /// Collects the changes in `entries`, which are in order and from the history that ends at `state`.
+    pub(crate) fn from_entries(state: &'a State, entries: impl Iterator<Item = HistoryEntry<'a>>) -> Self {
         let mut changed = Self { state, objects: BTreeMap::new(), endpoints: BTreeMap::new() };
-        for (revision, event) in history.events_after(revision)? {
+        for HistoryEntry { revision, event } in entries {
             if event.key.kind == Kind::Endpoints {
                 changed.add_endpoints(revision, event);
             } else if !changed.objects.contains_key(&event.key) {
                 changed.objects.insert(event.key.clone(), event.old_object());
             }
         }
-        Ok(changed)
+        changed
     }
 
     fn add_endpoints(&mut self, revision: u64, event: &'a Event) {

@@ -1,12 +1,11 @@
 //! Rebuilds the history from stored events.
 
-use super::{Event, History, HistoryError, PartialRecords};
+use super::{DecodedSlot, Event, History, HistoryError, PartialRecords, affects_dns};
 use crate::Packed;
 use crate::large_endpoints::both_large;
 use fairlead_proto::internal::v1::StoredEvent;
 use fairlead_proto::model::Key;
 use std::collections::BTreeMap;
-use std::sync::Mutex;
 
 /// Builds a [`History`] from stored events in revision order.
 ///
@@ -44,10 +43,13 @@ impl HistoryLoader {
         let identifying_object = new.or(old).filter(|object| object.kind.is_some());
         let key = identifying_object.ok_or(HistoryError::Empty(found))?.key();
         let (at_ms, by) = (record.at_ms, record.by.as_str().into());
+        // An update that was stored without its new object is marked like a deletion, which errs on the safe side.
+        let affects_dns = affects_dns(key.kind, old, new);
+        let decoded = DecodedSlot::closed();
         if both_large(old, new).is_some() {
             self.partial.entry(key.clone()).or_default().push(found);
-            let (partial, decoded) = (PartialRecords::new(old, new), Mutex::default());
-            self.history.insert(found, Event { at_ms, key, old: None, new: None, partial, by, decoded });
+            let partial = PartialRecords::new(old, new);
+            self.history.insert(found, Event { at_ms, key, old: None, new: None, partial, by, affects_dns, decoded });
             return Ok(());
         }
         let old = self.history.share_old_encoding(old.map(Packed::new), old);
@@ -64,7 +66,7 @@ impl HistoryLoader {
         let new = new.map(|new| lookup(&key).filter(|existing| *existing == new).unwrap_or(new));
         // Use the old object as a placeholder until the new one is known. `None` would mean a deletion.
         let new = if record.new_follows { old.clone() } else { new };
-        self.history.insert(found, Event { at_ms, key, old, new, partial: None, by, decoded: Mutex::default() });
+        self.history.insert(found, Event { at_ms, key, old, new, partial: None, by, affects_dns, decoded });
         Ok(())
     }
 
@@ -96,7 +98,7 @@ impl HistoryLoader {
         let (key, by) = (event.key.clone(), event.by.clone());
         let partial = event.partial.clone().map(|partial| partial.sharing([old.as_ref(), Some(&new)]));
         self.history.bytes = self.history.bytes.saturating_sub(event.size_bytes());
-        let event = Event { at_ms: event.at_ms, key, old, new: Some(new), partial, by, decoded: Mutex::default() };
+        let event = Event { key, old, new: Some(new), partial, by, decoded: DecodedSlot::closed(), ..*event };
         self.history.insert(revision, event);
     }
 
