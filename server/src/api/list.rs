@@ -98,10 +98,25 @@ impl Selection {
         state: &'a State,
         after: Option<&Key>,
     ) -> impl Iterator<Item = (&'a Key, StoredObject<'a>)> + use<'a> {
-        let texts: Vec<&str> = self.labels.required_strings().chain(self.fields.required_strings()).collect();
-        let name_matches =
-            self.narrowest_index(state, after).filter(|(key, _)| self.name.is_empty() || key.name == self.name);
-        name_matches.filter(move |(_, entry)| entry.may_contain(&texts))
+        self.screen(state, after).flatten()
+    }
+
+    /// Like [`Self::candidates`], but yields `None` for each object that it skips, so that every step is short.
+    pub(in crate::api) fn screen<'a>(
+        &'a self,
+        state: &'a State,
+        after: Option<&Key>,
+    ) -> impl Iterator<Item = Option<(&'a Key, StoredObject<'a>)>> + use<'a> {
+        let texts = self.required_strings();
+        self.narrowest_index(state, after).map(move |(key, stored)| {
+            let may_match = (self.name.is_empty() || key.name == self.name) && stored.may_contain(&texts);
+            may_match.then_some((key, stored))
+        })
+    }
+
+    /// Returns strings that the encoding of every selected object contains.
+    pub(in crate::api) fn required_strings(&self) -> Vec<&str> {
+        self.labels.required_strings().chain(self.fields.required_strings()).collect()
     }
 
     /// Returns a superset of the selected objects after key `after`, in key order, from the index that suits the
@@ -295,8 +310,9 @@ pub(crate) fn stored_page(
     } else {
         let mut extra_objects: BTreeMap<SortKey, ObjectRef> =
             overrides.iter().filter_map(|(key, old)| Some((sort_key(key), old.clone()?))).collect();
-        if lists_events {
-            extra_objects.extend(events::events(snapshot, revision).map(|event| (sort_key(&event.key()), event)));
+        for selection in selections.iter().filter(|selection| selection.kind == Kind::Event) {
+            let generated = events::screen_events(snapshot, revision, selection).flatten();
+            extra_objects.extend(generated.map(|event| (sort_key(&event.key()), event)));
         }
         let current = selections.iter().flat_map(|selection| selection.candidates(&snapshot.state, None));
         let current =

@@ -3,6 +3,7 @@
 
 use crate::api::authz::Verb;
 use crate::api::history;
+use crate::api::list::Selection;
 use crate::api::watch::stream::{self, STREAM_BUFFER, WatchView, Watcher};
 use crate::api::watch::wait_for_interruption;
 use crate::kube::failure::Failure;
@@ -173,6 +174,15 @@ impl EventEncoder {
         items.iter().map(|item| self.encode_event(kind, item)).collect()
     }
 
+    /// Returns the initial events for the selected items of one stored object.
+    fn encode_initial(&self, object: &ObjectRef) -> Vec<Bytes> {
+        if self.selector.view.serves_directly(object.object_kind()) {
+            return self.encode_object(EventType::Added, object);
+        }
+        let matching = self.selector.render(object).into_iter().filter(|value| self.selector.matches(value));
+        matching.map(|value| self.encode_value(EventType::Added, &value)).collect()
+    }
+
     fn encode_value(&self, kind: EventType, value: &Value) -> Bytes {
         self.encode_event(kind, &render_cache::serialize_item(self.table_kind, self.item_format(), value))
     }
@@ -223,18 +233,20 @@ impl WatchView for EventEncoder {
     }
 
     fn initial<'a>(&'a self, snapshot: &'a Snapshot) -> Box<dyn Iterator<Item = Bytes> + Send + 'a> {
-        let view = self.selector.view;
+        Box::new(self.initial_steps(snapshot).flatten())
+    }
+
+    fn initial_steps<'a>(&'a self, snapshot: &'a Snapshot) -> Box<dyn Iterator<Item = Vec<Bytes>> + Send + 'a> {
         let synthetic = self.synthetic.locked().take();
-        let synthetic = synthetic.into_iter().flatten().map(|value| self.encode_value(EventType::Added, &value));
+        let synthetic = synthetic.into_iter().flatten().map(|value| vec![self.encode_value(EventType::Added, &value)]);
         let objects =
-            self.selector.bases.iter().flat_map(move |selection| stream::selected_objects(selection, snapshot));
-        Box::new(synthetic.chain(objects.flat_map(move |object| {
-            if view.serves_directly(object.object_kind()) {
-                return self.encode_object(EventType::Added, &object);
-            }
-            let matching = self.selector.render(&object).into_iter().filter(|value| self.selector.matches(value));
-            matching.map(|value| self.encode_value(EventType::Added, &value)).collect()
-        })))
+            self.selector.bases.iter().flat_map(move |selection| stream::selection_steps(selection, snapshot));
+        let stored = objects.map(|object| object.map(|object| self.encode_initial(&object)).unwrap_or_default());
+        Box::new(synthetic.chain(stored))
+    }
+
+    fn selections(&self) -> Option<&[Selection]> {
+        Some(&self.selector.bases)
     }
 
     fn change(&self, change: &Change) -> Vec<Bytes> {

@@ -12,3 +12,4 @@ pub(crate) mod poll_on_wake;
 pub(crate) mod starvation;
 pub mod time;
 pub mod trace_contexts;
+pub(crate) mod turn;

@@ -6,7 +6,9 @@
 //!   revision.
 //! - An Event object that a client wrote is reported as written, and generates no further Event.
 
-use crate::api::watch::address_events;
+use crate::api::list::Selection;
+use crate::api::watch::{address_events, skip};
+use crate::machine::internal::entries_after;
 use crate::machine::large_endpoints::LargeEndpoints;
 use crate::machine::{Change, Packed, Snapshot};
 use crate::runtime::time::rfc3339;
@@ -170,12 +172,28 @@ pub fn event_for_change(change: &Change) -> Option<ObjectRef> {
     Some(Arc::new(event.into()))
 }
 
-/// Returns the key of a change's Event. As in Kubernetes, Events of cluster-scoped objects are in the default
-/// namespace.
+/// Returns the key of a change's Event.
 fn event_key(change: &Change) -> Key {
-    let namespace = Some(change.key.namespace.as_str()).filter(|namespace| !namespace.is_empty());
     let name = format!("{}.{:016x}", change.key.name, change.revision);
-    Key::new(Kind::Event, namespace.unwrap_or(DEFAULT_NAMESPACE), name)
+    Key::new(Kind::Event, event_namespace(&change.key), name)
+}
+
+/// Returns the namespace of an object's Events. As in Kubernetes, it is the default one for a cluster-scoped object.
+pub(super) fn event_namespace(key: &Key) -> &str {
+    if key.namespace.is_empty() { DEFAULT_NAMESPACE } else { &key.namespace }
+}
+
+/// Like [`events`], but yields one item per change: its Event, or `None` if it has none that `selection` might match.
+pub(in crate::api) fn screen_events<'a>(
+    snapshot: &'a Snapshot,
+    until: u64,
+    selection: &'a Selection,
+) -> impl Iterator<Item = Option<ObjectRef>> + 'a {
+    let entries = entries_after(&snapshot.history, snapshot.history.compacted()).into_iter().flatten();
+    entries.take_while(move |entry| entry.revision() <= until).map(move |entry| {
+        let is_candidate = entry.key().kind != Kind::Event && skip::may_see(selection, &entry);
+        if is_candidate { event_for_change(&entry.change()) } else { None }
+    })
 }
 
 /// Returns the Events generated from the history, oldest first, up to and including revision `until`.

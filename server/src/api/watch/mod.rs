@@ -2,6 +2,7 @@
 
 mod address_events;
 pub mod events;
+pub(in crate::api) mod skip;
 pub mod stream;
 
 use crate::api::authz::{self, Verb};

@@ -2,13 +2,19 @@
 //!
 //! Only a few messages are buffered per watcher. Each watcher reads the published history at its own pace, so a slow
 //! one does not affect others. It gets `Expired` once the events that it needs have been compacted.
+//!
+//! A watcher works in short steps, and takes turns with all others. It decodes only the changes
+//! that it might see.
 
 use crate::api::list::Selection;
 use crate::api::status;
-use crate::api::watch::events;
+use crate::api::watch::{events, skip};
+use crate::machine::history::Compacted;
+use crate::machine::internal::entries_after;
 use crate::machine::{Change, Packed, Snapshot};
 use crate::runtime::metrics::cached_metric;
 use crate::runtime::poll_on_wake::poll_on_wake;
+use crate::runtime::turn::Turn;
 use crate::transport::grpc::framed::Framed;
 use crate::transport::grpc::stream::MessageSender;
 use bytes::Bytes;
@@ -28,6 +34,11 @@ const OBJECT_TAG: u32 = 2;
 pub const STREAM_BUFFER: usize = 64;
 /// The interval at which an idle watcher gets a bookmark, so that it can resume without a relist.
 const BOOKMARK_INTERVAL: Duration = Duration::from_secs(10);
+/// A watcher also gets a bookmark once it has skipped this many changes, so that it need not skip them again after a
+/// reconnect. On a busy cluster, this also keeps its last revision within the history.
+const LONG_SKIP: u64 = 1_024;
+/// Maximum number of changes that one step skips.
+const MAX_SKIPS_PER_STEP: usize = 64;
 
 /// Filters the state and its changes for one watcher, and converts them to stream items.
 pub trait WatchView: Send + Sync {
@@ -36,6 +47,19 @@ pub trait WatchView: Send + Sync {
 
     /// Returns the items that describe the current state, for a watch without a start revision.
     fn initial<'a>(&'a self, snapshot: &'a Snapshot) -> Box<dyn Iterator<Item = Self::Item> + Send + 'a>;
+
+    /// Like [`Self::initial`], in short steps, which can be empty. Only for Fairlead's own views.
+    #[doc(hidden)]
+    fn initial_steps<'a>(&'a self, snapshot: &'a Snapshot) -> Box<dyn Iterator<Item = Vec<Self::Item>> + Send + 'a> {
+        Box::new(self.initial(snapshot).map(|item| vec![item]))
+    }
+
+    /// Returns the selections outside which no change is visible, or `None` if [`Self::change`] must be given every
+    /// change. Only for Fairlead's own views.
+    #[doc(hidden)]
+    fn selections(&self) -> Option<&[Selection]> {
+        None
+    }
 
     /// Returns the items for a change. Empty if the change is not visible to this watcher.
     fn change(&self, change: &Change) -> Vec<Self::Item>;
@@ -94,6 +118,14 @@ pub struct Watcher<L, T> {
     pub from: Option<u64>,
     /// The [`WatchSink`] that receives the items.
     pub to: T,
+}
+
+/// How far a watcher has come in the history.
+struct Progress {
+    /// The revision up to which every change has been sent or skipped.
+    examined: u64,
+    /// The revision of the last event or bookmark, from which the client would resume.
+    announced: u64,
 }
 
 /// A guard that counts an open watch in the `fairlead_watch_watchers` gauge.
@@ -164,7 +196,7 @@ impl<L: WatchView, T: WatchSink<L::Item>> Watcher<L, T> {
     /// Sends items and bookmarks. Returns a compaction error, or `None` if the watcher disconnected or no more
     /// snapshots are published.
     async fn deliver(&self, snapshots: &mut watch::Receiver<Arc<Snapshot>>) -> Option<Status> {
-        let mut last_processed = match self.from {
+        let start = match self.from {
             Some(revision) if revision < self.lens.since() => {
                 return Some(status::compacted(revision, self.lens.since()));
             }
@@ -174,38 +206,19 @@ impl<L: WatchView, T: WatchSink<L::Item>> Watcher<L, T> {
             None => self.send_initial_state(snapshots).await?,
         };
         let new_bookmark_timer = || poll_on_wake(tokio::time::sleep(BOOKMARK_INTERVAL));
-        let (mut last_sent, mut bookmark_timer) = (last_processed, new_bookmark_timer());
+        let mut bookmark_timer = new_bookmark_timer();
+        let mut progress = Progress { examined: start, announced: start };
         loop {
             let snapshot = snapshots.borrow_and_update().clone();
-            if snapshot.state.revision() > last_processed {
-                let changes = match snapshot.history.partial_after(last_processed) {
-                    Ok(changes) => changes,
-                    Err(compacted) => {
-                        metrics::counter!("fairlead_watch_expired_total").increment(1);
-                        return Some(status::compacted(last_processed, compacted.oldest));
-                    }
-                };
-                if mutant::is_on(Mutant::EarlyBookmark) {
-                    self.send_bookmark(snapshot.state.revision(), false).await;
-                }
-                for change in changes {
-                    let change = if self.lens.accepts_partial_changes() { change } else { change.into_complete() };
-                    for item in self.lens.change(&change) {
-                        last_sent = change.revision;
-                        cached_metric!(Counter = metrics::counter!("fairlead_watch_events_total")).increment(1);
-                        self.send(item).await?;
-                    }
-                }
-                last_processed = snapshot.state.revision();
+            if let Err(compacted) = self.send_changes(&snapshot, &mut progress).await? {
+                metrics::counter!("fairlead_watch_expired_total").increment(1);
+                return Some(status::compacted(progress.examined, compacted.oldest));
             }
             drop(snapshot);
             tokio::select! {
                 biased; // Send bookmarks even while changes that this watcher does not see keep arriving.
                 () = &mut bookmark_timer => {
-                    if last_sent < last_processed {
-                        last_sent = last_processed;
-                        self.send_bookmark(last_processed, false).await;
-                    }
+                    self.announce(&mut progress).await;
                     bookmark_timer = new_bookmark_timer();
                 }
                 changed = snapshots.changed() => changed.ok()?,
@@ -213,12 +226,67 @@ impl<L: WatchView, T: WatchSink<L::Item>> Watcher<L, T> {
         }
     }
 
+    /// Sends the changes up to the snapshot's revision. Returns `None` if the watcher disconnected.
+    async fn send_changes(&self, snapshot: &Snapshot, progress: &mut Progress) -> Option<Result<(), Compacted>> {
+        let newest = snapshot.state.revision();
+        if mutant::is_on(Mutant::EarlyBookmark) && progress.examined < newest {
+            self.send_bookmark(newest, false).await;
+        }
+        let is_far_behind = newest.saturating_sub(progress.examined) >= LONG_SKIP;
+        let mut turn = Turn::default();
+        while progress.examined < newest {
+            let (revision, items) = match turn.run(|| self.step(snapshot, progress.examined)).await {
+                Ok(step) => step,
+                Err(compacted) => return Some(Err(compacted)),
+            };
+            for item in items {
+                cached_metric!(Counter = metrics::counter!("fairlead_watch_events_total")).increment(1);
+                self.send(item).await?;
+                progress.announced = revision;
+            }
+            progress.examined = revision;
+            let has_caught_up = is_far_behind && revision == newest;
+            if has_caught_up || revision - progress.announced >= LONG_SKIP {
+                self.announce(progress).await;
+            }
+        }
+        Some(Ok(()))
+    }
+
+    /// Skips a few changes after revision `after`, and converts the first that the watcher might see. Returns the
+    /// revision that it has reached, and the items of that revision.
+    fn step(&self, snapshot: &Snapshot, after: u64) -> Result<(u64, Vec<L::Item>), Compacted> {
+        let selections = self.lens.selections();
+        let mut reached = snapshot.state.revision();
+        for entry in entries_after(&snapshot.history, after)?.take(MAX_SKIPS_PER_STEP) {
+            reached = entry.revision();
+            if selections.is_none_or(|selections| selections.iter().any(|selection| skip::may_see(selection, &entry))) {
+                let change = entry.change();
+                let change = if self.lens.accepts_partial_changes() { change } else { change.into_complete() };
+                return Ok((reached, self.lens.change(&change)));
+            }
+        }
+        Ok((reached, Vec::new()))
+    }
+
+    /// Sends a bookmark if changes have been skipped since the last event or bookmark.
+    async fn announce(&self, progress: &mut Progress) {
+        if progress.announced < progress.examined {
+            progress.announced = progress.examined;
+            self.send_bookmark(progress.examined, false).await;
+        }
+    }
+
     /// Sends the current state followed by a bookmark, and returns its revision. Returns `None` if the watcher
     /// disconnected.
     async fn send_initial_state(&self, snapshots: &watch::Receiver<Arc<Snapshot>>) -> Option<u64> {
         let snapshot = snapshots.borrow().clone();
-        for item in self.lens.initial(&snapshot) {
-            self.send(item).await?;
+        let mut steps = self.lens.initial_steps(&snapshot);
+        let mut turn = Turn::default();
+        while let Some(items) = turn.run(|| steps.next()).await {
+            for item in items {
+                self.send(item).await?;
+            }
         }
         let revision = snapshot.state.revision();
         self.send_bookmark(revision, true).await;
@@ -283,9 +351,18 @@ pub fn selected_objects<'a>(
     selection: &'a Selection,
     snapshot: &'a Snapshot,
 ) -> impl Iterator<Item = ObjectRef> + Send + 'a {
-    let generated = (selection.kind == Kind::Event).then(|| events::events(snapshot, snapshot.state.revision()));
-    let objects = selection.candidates(&snapshot.state, None).map(|(_, stored)| stored.object());
-    objects.chain(generated.into_iter().flatten()).filter(|object| selection.matches(object))
+    selection_steps(selection, snapshot).flatten()
+}
+
+/// Like [`selected_objects`], but yields `None` for each object or change that it skips, so that every step is short.
+pub(crate) fn selection_steps<'a>(
+    selection: &'a Selection,
+    snapshot: &'a Snapshot,
+) -> impl Iterator<Item = Option<ObjectRef>> + Send + 'a {
+    let stored = selection.screen(&snapshot.state, None).map(|candidate| candidate.map(|(_, stored)| stored.object()));
+    let generated =
+        (selection.kind == Kind::Event).then(|| events::screen_events(snapshot, snapshot.state.revision(), selection));
+    stored.chain(generated.into_iter().flatten()).map(|candidate| candidate.filter(|object| selection.matches(object)))
 }
 
 /// The view for gRPC watches. The object makes up most of each message, so its existing encoding is reused where
@@ -294,10 +371,18 @@ impl WatchView for Selection {
     type Item = Framed;
 
     fn initial<'a>(&'a self, snapshot: &'a Snapshot) -> Box<dyn Iterator<Item = Framed> + Send + 'a> {
+        Box::new(self.initial_steps(snapshot).flatten())
+    }
+
+    fn initial_steps<'a>(&'a self, snapshot: &'a Snapshot) -> Box<dyn Iterator<Item = Vec<Framed>> + Send + 'a> {
         let to_response = |object: ObjectRef| {
             encode_response(EventType::Added, object.encode_to_vec().into(), object.metadata().revision)
         };
-        Box::new(selected_objects(self, snapshot).map(to_response))
+        Box::new(selection_steps(self, snapshot).map(move |object| object.map(to_response).into_iter().collect()))
+    }
+
+    fn selections(&self) -> Option<&[Selection]> {
+        Some(std::slice::from_ref(self))
     }
 
     fn change(&self, change: &Change) -> Vec<Framed> {
@@ -518,6 +603,42 @@ mod tests {
             })
             .collect();
         assert!(bookmarks.len() == 2 && from < bookmarks[0] && bookmarks[0] < bookmarks[1], "{bookmarks:?}");
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn long_skip_is_bookmarked_on_the_way_and_at_its_end() {
+        let mut fixture = Fixture::new();
+        let from = fixture.snapshot.state.revision();
+        for number in 0..LONG_SKIP + 100 {
+            fixture.run(put_with(namespace(&format!("n{number}")).into(), None));
+        }
+        fixture.put("web", 80);
+        let created = fixture.changes.iter().find(|change| change.key.kind == Kind::Service).unwrap().revision;
+        fixture.run(put_with(namespace("last").into(), None));
+        fixture.publish();
+        let started = tokio::time::Instant::now();
+        let mut events = fixture.watch(Some(from));
+        let newest = fixture.snapshot.state.revision();
+        let (bookmark, added) = (EventType::Bookmark, EventType::Added);
+        for expected in [(bookmark, from + LONG_SKIP), (added, created), (bookmark, newest)] {
+            let event = next(&mut events).await;
+            assert_eq!((event.r#type(), event.revision), expected);
+        }
+        assert!(started.elapsed() < BOOKMARK_INTERVAL);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn skipped_changes_are_not_decoded() {
+        let mut fixture = Fixture::new();
+        let from = fixture.snapshot.state.revision();
+        fixture.run(put_with(namespace("other").into(), None));
+        fixture.put("web", 80);
+        fixture.publish();
+        next(&mut fixture.watch(Some(from))).await;
+        // Only an entry that nobody has decoded is searched for text.
+        let entries = entries_after(&fixture.snapshot.history, from).unwrap();
+        let decoded = entries.filter(|entry| entry.may_contain(&["in no object"])).map(|entry| entry.key().kind);
+        assert_eq!(decoded.collect::<Vec<_>>(), [Kind::Service]);
     }
 
     #[tokio::test(start_paused = true)]
