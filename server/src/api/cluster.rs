@@ -3,6 +3,7 @@
 use crate::api::authz::{self, Verb};
 use crate::api::guard::caller;
 use crate::api::history;
+use crate::api::list_limit::ListLimiter;
 use crate::api::watch::events;
 use crate::cluster;
 use crate::cluster::Nodes;
@@ -44,13 +45,14 @@ pub struct ClusterService {
     pub(super) consensus: Consensus,
     nodes: Arc<Nodes>,
     sessions: Arc<Sessions>,
+    history_limiter: ListLimiter,
 }
 
 impl ClusterService {
     /// Creates the service.
     #[must_use]
     pub fn new(consensus: Consensus, nodes: Arc<Nodes>, sessions: Arc<Sessions>) -> Self {
-        Self { consensus, nodes, sessions }
+        Self { consensus, nodes, sessions, history_limiter: ListLimiter::default() }
     }
 
     /// Returns the error message for a node that is not connected to any server.
@@ -257,7 +259,8 @@ impl cluster_server::Cluster for ClusterService {
         let snapshot = self.consensus.read().await.map_err(|error| crate::api::status::read_failed(&error))?;
         let drift = self.drift_events().await;
         let since = history::hidden_through(&snapshot, &identity, &request.namespace);
-        Ok(Response::new(build_history(&snapshot, drift, since, &request)))
+        let build = move || build_history(&snapshot, drift, since, &request);
+        self.history_limiter.run(&identity, build).await.map(Response::new)
     }
 }
 

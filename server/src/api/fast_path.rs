@@ -18,7 +18,6 @@ use crate::transport::grpc::framed::{self, SendFuture};
 use crate::transport::grpc::stream::MessageSender;
 use crate::transport::listener::Caller;
 use bytes::Bytes;
-use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::{GetRequest, Input, ListRequest, WatchRequest, WriteOptions};
 use futures::StreamExt as _;
 use http_body_util::{BodyStream, StreamBody};
@@ -118,8 +117,9 @@ async fn watch(
 
 async fn list(objects: &ObjectsService, mut call: Call<ListRequest>) -> Result<http::Response<Body>, Status> {
     let request = call.single_message().await?;
-    let (page, _permit) = objects.list_for(&call.who, request).await?;
-    spawn_blocking(move || list_response(page)).await.map_err(|error| Status::internal(error.to_string()))
+    let (page, permit) = objects.list_for(&call.who, request).await?;
+    let (response, _permit) = permit.run(move || list_response(page)).await?;
+    Ok(response)
 }
 
 /// A `CreateRequest`, `ApplyRequest` or `UpdateRequest` whose input is not decoded yet.
@@ -214,9 +214,12 @@ impl ObjectsService {
                 return Err(status::bad_request(format!("Too large resource version: {future}, current: {revision}")));
             }
             past if past < since => return Err(status::history_expired(past, since)),
-            past => history::object_at(&snapshot, &key, past)
-                .map_err(|compacted| status::history_expired(past, compacted.oldest))?
-                .ok_or_else(|| status::not_found_at(&key, past))?,
+            past => {
+                let wanted = key.clone();
+                let found = self.list_limiter.run(identity, move || history::object_at(&snapshot, &wanted, past));
+                let found = found.await?.map_err(|compacted| status::history_expired(past, compacted.oldest))?;
+                found.ok_or_else(|| status::not_found_at(&key, past))?
+            }
         };
         Ok(EncodedObjectResponse::from_read(object.encode_to_vec().into(), revision))
     }

@@ -1,12 +1,14 @@
-//! Limits concurrent list requests, each of which can read and render thousands of objects.
+//! Limits concurrent lists and queries of the history, each of which can read and render thousands of objects.
 //!
 //! Each identity queues behind its own lists first, so a caller that sends many delays others by at most a list or two.
 
 use crate::pki::Identity;
 use fairlead_proto::lock::MutexExt as _;
+use fairlead_proto::simulation::spawn_blocking;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, Weak};
 use tokio::sync::{AcquireError, OwnedSemaphorePermit, Semaphore};
+use tonic::Status;
 
 /// Maximum number of lists built concurrently.
 const MAX_CONCURRENT_LISTS: usize = 4;
@@ -26,6 +28,18 @@ pub struct ListPermit {
     _per_identity: OwnedSemaphorePermit,
 }
 
+impl ListPermit {
+    /// Runs `work` off the runtime's threads, and returns its result with the permit.
+    ///
+    /// The work cannot be cancelled. It keeps the permit, so clients that give up and try again stay within the limit.
+    pub(crate) async fn run<T: Send + 'static>(
+        self,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<(T, Self), Status> {
+        spawn_blocking(move || (work(), self)).await.map_err(|error| Status::internal(error.to_string()))
+    }
+}
+
 impl Default for ListLimiter {
     fn default() -> Self {
         Self { global: Arc::new(Semaphore::new(MAX_CONCURRENT_LISTS)), per_identity: Arc::default() }
@@ -40,6 +54,17 @@ impl ListLimiter {
     pub async fn acquire(&self, identity: &Identity) -> Result<ListPermit, AcquireError> {
         let identity_permit = self.identity_semaphore(identity).acquire_owned().await?;
         Ok(ListPermit { _global: self.global.clone().acquire_owned().await?, _per_identity: identity_permit })
+    }
+
+    /// Waits for a permit, and runs `work` with it off the runtime's threads.
+    pub(crate) async fn run<T: Send + 'static>(
+        &self,
+        identity: &Identity,
+        work: impl FnOnce() -> T + Send + 'static,
+    ) -> Result<T, Status> {
+        let permit = self.acquire(identity).await.map_err(|_| Status::unavailable("the server is shutting down"))?;
+        let (output, _permit) = permit.run(work).await?;
+        Ok(output)
     }
 
     /// Returns the semaphore for `identity`. Without TLS all callers share one identity, so it gets the full limit.
@@ -63,6 +88,19 @@ impl ListLimiter {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use futures::FutureExt as _;
+
+    #[tokio::test]
+    async fn abandoned_list_keeps_its_permit_until_its_work_ends() {
+        let limiter = ListLimiter::default();
+        let (finish, finished) = std::sync::mpsc::channel::<()>();
+        let abandoned = limiter.run(&Identity::Unsecured, move || finished.recv()).now_or_never();
+        assert!(abandoned.is_none());
+        assert_eq!(limiter.global.available_permits(), MAX_CONCURRENT_LISTS - 1);
+        drop(finish);
+        let all = u32::try_from(MAX_CONCURRENT_LISTS).unwrap();
+        drop(limiter.global.acquire_many(all).await.unwrap());
+    }
 
     #[tokio::test(start_paused = true)]
     async fn many_lists_from_one_identity_do_not_block_others() {

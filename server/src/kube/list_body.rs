@@ -7,7 +7,6 @@ use crate::pki::Identity;
 use axum::body::Body;
 use axum::http::{HeaderMap, Response};
 use bytes::Bytes;
-use fairlead_proto::simulation::spawn_blocking;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::Value;
@@ -108,9 +107,8 @@ async fn render_next(
     if encoder.ended {
         return Ok(None);
     }
-    let _permit = objects.acquire_list_permit(&identity).await.map_err(io::Error::other)?;
-    let rendered = spawn_blocking(move || encoder.next_chunk().map(|chunk| Some((chunk, encoder)))).await;
-    rendered.map_err(|error| io::Error::other(error.to_string()))?
+    let render = move || encoder.next_chunk().map(|chunk| Some((chunk, encoder)));
+    objects.list_limiter.run(&identity, render).await.map_err(io::Error::other)?
 }
 
 /// Encodes a list that has at least one item.

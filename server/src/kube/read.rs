@@ -10,17 +10,19 @@ use crate::kube::request::{QueryOptions, ReadRevision, Target};
 use crate::kube::response::ApiResponse;
 use crate::kube::view::{View, ViewSelector, find_derived_slice, namespaced_name};
 use crate::kube::{RestApi, synthetic};
-use crate::machine::Snapshot;
+use crate::machine::{Packed, Snapshot};
 use crate::pki::Identity;
 use crate::runtime::time::now_ms;
 use bytes::Bytes;
 use fairlead_kube::accept::ResponseFormat;
 use fairlead_kube::table::{self, IncludeObject, TableOptions};
 use fairlead_proto::model::{Key, ObjectRef};
-use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::Kind;
 use serde_json::{Value, json};
 use std::sync::Arc;
+
+/// A larger object, in encoded bytes, is rendered like a list: off the runtime's threads, and only a few at a time.
+const MAX_INLINE_BYTES: usize = 16 << 10;
 
 impl RestApi {
     /// Returns a snapshot that satisfies the query's `resourceVersion`.
@@ -53,25 +55,13 @@ impl RestApi {
         };
         self.authorize_read(identity, view, target)?;
         let snapshot = self.snapshot(query).await?;
-        let stored_key = view.stored_kind().map(|kind| Key::new(kind, &target.namespace, &target.name));
         let since = history::hidden_through(&snapshot, identity, &target.namespace);
-        let live = stored_key.as_ref().and_then(|key| history::current_object(&snapshot, key));
-        let found = match (live.filter(|object| object.metadata().revision > since), view) {
-            (Some(object), _) if format == ResponseFormat::Json => {
-                let bytes = self.render_cache.get_or_render(view, ItemFormat::Whole, std::slice::from_ref(&object));
-                return Ok(ApiResponse::json_bytes(bytes.into_iter().next().unwrap_or_default()));
-            }
-            (Some(object), _) => view.render(&object).into_iter().next(),
-            (None, View::Own(_)) => None,
-            (None, View::Slices) => stored_key.and_then(|key| find_derived_slice(&snapshot.state, &key)),
-            (None, View::Addresses) => {
-                let expected_key = format!("{}/{}", target.namespace, target.name);
-                let objects = snapshot.state.list(Kind::Service, "");
-                objects.flat_map(|object| view.render(&object)).find(|value| namespaced_name(value) == expected_key)
-            }
-        };
-        let found = found.ok_or_else(|| failure::not_found(target.resource, &target.name))?;
-        Ok(object_response(&found, target, format, query))
+        if is_cheap_to_get(&snapshot, view, target) {
+            return get_object(&snapshot, &self.render_cache, view, target, since, format, query);
+        }
+        let (cache, target, query) = (self.render_cache.clone(), target.clone(), query.clone());
+        let get = move || get_object(&snapshot, &cache, view, &target, since, format, &query);
+        self.build_list(identity, get).await?
     }
 
     /// Returns a list, or one page of it.
@@ -126,8 +116,7 @@ impl RestApi {
         identity: &Identity,
         build: impl FnOnce() -> T + Send + 'static,
     ) -> Result<T, Failure> {
-        let _permit = self.objects.acquire_list_permit(identity).await?;
-        spawn_blocking(build).await.map_err(|error| Failure::new(500, "InternalError", error.to_string()))
+        Ok(self.objects.list_limiter.run(identity, build).await?)
     }
 
     /// Lists the synthetic objects that the request selects.
@@ -147,6 +136,46 @@ impl RestApi {
         };
         Ok(SyntheticList { items: Box::new(synthetic.items.filter(is_selected)), ..synthetic })
     }
+}
+
+/// Returns whether the item at `target` is found and rendered in little time.
+fn is_cheap_to_get(snapshot: &Snapshot, view: View, target: &Target) -> bool {
+    let View::Own(kind) = view else {
+        // A derived item is searched for among all items of its source objects.
+        return false;
+    };
+    let stored = snapshot.state.packed(&Key::new(kind, &target.namespace, &target.name));
+    stored.map_or(0, Packed::size_bytes) <= MAX_INLINE_BYTES
+}
+
+/// Finds and renders the item at `target`. An object that was last written at or before revision `since` is hidden.
+fn get_object(
+    snapshot: &Snapshot,
+    cache: &RenderCache,
+    view: View,
+    target: &Target,
+    since: u64,
+    format: ResponseFormat,
+    query: &QueryOptions,
+) -> Result<ApiResponse, Failure> {
+    let stored_key = view.stored_kind().map(|kind| Key::new(kind, &target.namespace, &target.name));
+    let live = stored_key.as_ref().and_then(|key| history::current_object(snapshot, key));
+    let found = match (live.filter(|object| object.metadata().revision > since), view) {
+        (Some(object), _) if format == ResponseFormat::Json => {
+            let bytes = cache.get_or_render(view, ItemFormat::Whole, std::slice::from_ref(&object));
+            return Ok(ApiResponse::json_bytes(bytes.into_iter().next().unwrap_or_default()));
+        }
+        (Some(object), _) => view.render(&object).into_iter().next(),
+        (None, View::Own(_)) => None,
+        (None, View::Slices) => stored_key.and_then(|key| find_derived_slice(&snapshot.state, &key)),
+        (None, View::Addresses) => {
+            let expected_key = format!("{}/{}", target.namespace, target.name);
+            let objects = snapshot.state.list(Kind::Service, "");
+            objects.flat_map(|object| view.render(&object)).find(|value| namespaced_name(value) == expected_key)
+        }
+    };
+    let found = found.ok_or_else(|| failure::not_found(target.resource, &target.name))?;
+    Ok(object_response(&found, target, format, query))
 }
 
 /// Returns the key that a caller must be allowed to read in order to see `target`.

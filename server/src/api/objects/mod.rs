@@ -31,7 +31,6 @@ use crate::runtime::time::{now_ms, stamp};
 use fairlead_proto::internal::v1::{Delete, Outcome, Put, command, put};
 use fairlead_proto::model::Key;
 use fairlead_proto::mutant::{self, Mutant};
-use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::v1::{
     Consistency, DeleteRequest, Kind, ListRequest, Object, ObjectResponse, WriteEffect, WriteOptions,
 };
@@ -59,7 +58,7 @@ pub struct ObjectsService {
     external_ips: Arc<[IpNet]>,
     pub(in crate::api) audit: Option<Arc<Audit>>,
     pub(in crate::api) quota: QuotaGate,
-    list_limiter: ListLimiter,
+    pub(crate) list_limiter: ListLimiter,
     write_limiter: WriteLimiter,
     gate: StartupGate,
 }
@@ -160,8 +159,8 @@ impl ObjectsService {
         // Raft and other requests.
         let permit = self.acquire_list_permit(identity).await?;
         let since = history::hidden_through(&snapshot, identity, &request.namespace);
-        let response = spawn_blocking(move || list::stored_list(&snapshot, &request, since)).await;
-        let mut response = response.map_err(|error| Status::internal(error.to_string()))?.map_err(list_failed)?;
+        let (response, permit) = permit.run(move || list::stored_list(&snapshot, &request, since)).await?;
+        let mut response = response.map_err(list_failed)?;
         if mutant::is_on(Mutant::TornList) {
             self.inject_torn_list(&mut response).await?;
         }

@@ -63,12 +63,10 @@ impl objects_server::Objects for ObjectsService {
         let key = require_key(request.key.as_ref())?;
         self.authorize_audited(&identity, "Revisions", Verb::Read, &key)?;
         let snapshot = self.read().await?;
-        let response = history::list_revisions(
-            &snapshot,
-            &key,
-            request.limit,
-            history::hidden_through(&snapshot, &identity, &key.namespace),
-        );
+        let since = history::hidden_through(&snapshot, &identity, &key.namespace);
+        let wanted = key.clone();
+        let list = move || history::list_revisions(&snapshot, &wanted, request.limit, since);
+        let response = self.list_limiter.run(&identity, list).await?;
         if response.revisions.is_empty() {
             return Err(status::not_found(&key, response.revision));
         }
