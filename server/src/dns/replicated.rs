@@ -8,6 +8,7 @@ use crate::dns::members::NamedMembers;
 use crate::machine::Snapshot;
 use crate::raft::Consensus;
 use crate::runtime::beat;
+use crate::sync::catch_up::{CatchUpLimiter, is_close_behind};
 use bytes::Bytes;
 use fairlead_proto::simulation::{self, spawn_blocking};
 use fairlead_proto::tasks::output_or_log;
@@ -20,15 +21,13 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, OnceCell, watch};
 use tokio_util::sync::CancellationToken;
 
 /// Minimum time between two updates that no read asked for.
 const FOLLOW_INTERVAL: Duration = Duration::from_millis(100);
 /// The time between checks whether the members' names must be resolved again.
 const MEMBERS_INTERVAL: Duration = Duration::from_secs(1);
-/// An update that spans more revisions is computed off the async worker threads.
-const MAX_INLINE_REVISIONS: u64 = 256;
 /// Maximum number of starting revisions for which an update is cached. Agents that keep up share one.
 const MAX_CACHED_UPDATES: usize = 16;
 /// Instead of an update of more bytes, an agent gets the complete zone, which is sent in parts.
@@ -41,13 +40,15 @@ pub struct ReplicatedZone {
     current: Arc<Mutex<Current>>,
     /// Signals the streams to send their agents what has changed.
     ticks: watch::Sender<()>,
+    /// Computes the updates of agents that are far behind.
+    catch_ups: CatchUpLimiter,
 }
 
 #[derive(Default)]
 struct Current {
     snapshot: Option<Arc<Snapshot>>,
-    /// The updates to `snapshot`, by starting revision.
-    updates: BTreeMap<u64, EncodedUpdate>,
+    /// The updates to `snapshot`, by starting revision. The first stream that needs one computes it for the others.
+    updates: BTreeMap<u64, Arc<OnceCell<Option<EncodedUpdate>>>>,
     /// The complete zone at some revision, while a stream is sending it.
     complete: Weak<CompleteZone>,
     /// The addresses of the members that are configured by name.
@@ -74,7 +75,8 @@ impl ReplicatedZone {
     #[must_use]
     pub fn new(zone: Zone) -> Arc<Self> {
         let data = SharedZone::new(ZoneData::new(zone.clone()));
-        Arc::new(Self { zone, data, current: Arc::default(), ticks: watch::Sender::new(()) })
+        let (ticks, catch_ups) = (watch::Sender::new(()), CatchUpLimiter::default());
+        Arc::new(Self { zone, data, current: Arc::default(), ticks, catch_ups })
     }
 
     /// Returns the zone's content.
@@ -92,7 +94,7 @@ impl ReplicatedZone {
             return;
         }
         let from = from.map(|(revision, _)| revision);
-        let is_large = from.is_none_or(|from| snapshot.state.revision() - from > MAX_INLINE_REVISIONS);
+        let is_large = from.is_none_or(|from| !is_close_behind(&snapshot, from));
         let (this, history_id) = (self.clone(), history_id.to_owned());
         let apply = move || {
             let settings = this.settings(&snapshot, &history_id, &current.named_members);
@@ -172,28 +174,20 @@ impl ReplicatedZone {
 
     /// Returns the update from `revision`, or `None` if an agent at that revision needs the complete zone.
     pub(super) async fn update_since(&self, revision: u64) -> Option<EncodedUpdate> {
-        let snapshot = {
-            let current = self.current.lock().await;
-            if let Some(update) = current.updates.get(&revision) {
-                return Some(update.clone());
-            }
-            current.snapshot.clone()?
-        };
-        let (latest, is_large) =
-            (snapshot.clone(), snapshot.state.revision().saturating_sub(revision) > MAX_INLINE_REVISIONS);
-        let encode = move || {
-            let update =
-                changes::changes_since(&latest, revision).filter(|update| update.encoded_len() <= MAX_UPDATE_BYTES)?;
-            let bytes = update.encode_to_vec().into();
-            Some(EncodedUpdate { revision: update.revision, bytes, is_empty: changes::is_empty(&update) })
-        };
-        let update = run_work(is_large, encode).await??;
         let mut current = self.current.lock().await;
-        let is_latest = current.snapshot.as_ref().is_some_and(|latest| Arc::ptr_eq(latest, &snapshot));
-        if is_latest && current.updates.len() < MAX_CACHED_UPDATES {
+        let snapshot = current.snapshot.clone()?;
+        let update = current.updates.get(&revision).cloned().unwrap_or_default();
+        if current.updates.len() < MAX_CACHED_UPDATES {
             current.updates.insert(revision, update.clone());
         }
-        Some(update)
+        drop(current);
+        let compute = || async move {
+            if is_close_behind(&snapshot, revision) {
+                return encode_update(&snapshot, revision);
+            }
+            self.catch_ups.clone().run(move || encode_update(&snapshot, revision)).await?
+        };
+        update.get_or_init(compute).await.clone()
     }
 
     /// Returns the complete zone at a revision after `after`, or at the latest one. Streams that need it at the same time
@@ -213,6 +207,14 @@ impl ReplicatedZone {
         };
         run_work(true, encode).await
     }
+}
+
+/// Returns the update from `revision`, or `None` if the history does not cover it or it is too large.
+fn encode_update(snapshot: &Snapshot, revision: u64) -> Option<EncodedUpdate> {
+    let update =
+        changes::changes_since(snapshot, revision).filter(|update| update.encoded_len() <= MAX_UPDATE_BYTES)?;
+    let bytes = update.encode_to_vec().into();
+    Some(EncodedUpdate { revision: update.revision, bytes, is_empty: changes::is_empty(&update) })
 }
 
 fn update_settings(data: &mut ZoneData, settings: ZoneSettings) {

@@ -2,6 +2,7 @@
 //! none.
 
 use crate::machine::Snapshot;
+use crate::sync::catch_up::is_close_behind;
 use crate::sync::delta_cache::DeltaCache;
 use fairlead_proto::simulation::spawn_blocking;
 use fairlead_proto::tasks::output_or_log;
@@ -47,7 +48,8 @@ async fn update_cache(next: Arc<Snapshot>, cache_tx: &watch::Sender<LatestCache>
     let current = cache_tx.borrow().clone();
     let cache = match current {
         Some(cache) if cache.snapshot.state.revision() == next.state.revision() => return Some(()),
-        Some(cache) => cache.advance(next),
+        Some(cache) if is_close_behind(&next, cache.snapshot.state.revision()) => cache.advance(next),
+        Some(cache) => output_or_log("delta cache", spawn_blocking(move || cache.advance(next)).await)?,
         // This scans all Services and pods, so run it off the async worker threads.
         None => output_or_log("delta cache", spawn_blocking(move || DeltaCache::new(next)).await)?,
     };

@@ -6,6 +6,7 @@
 
 use crate::machine::derive::{is_finished, pod_addresses};
 use crate::machine::history::ChangedObjects;
+use crate::machine::internal::relevant_changes_since;
 use crate::machine::{Snapshot, State};
 use crate::sync::delta_cache::DeltaCache;
 use crate::sync::drained_pods::is_returning;
@@ -31,6 +32,14 @@ pub use crate::compat::sync::delta::*;
 pub const PART_ITEMS: usize = 2_000;
 /// A part takes no further policy item once it has this many bytes of them.
 const PART_POLICY_BYTES: usize = 512 * 1024;
+
+/// Returns the changes after `revision` that can alter a view, or `None` if the history does not cover them.
+pub(super) fn view_changes(snapshot: &Snapshot, revision: u64) -> Option<ChangedObjects<'_>> {
+    relevant_changes_since(snapshot, revision, |entry| {
+        let kind = entry.key().kind;
+        matches!(kind, Kind::Service | Kind::Endpoints | Kind::Node | Kind::Pod) || policy_items::KINDS.contains(&kind)
+    })
+}
 
 /// The part of the view that all nodes share, at one revision. It is the starting point for a node without a usable
 /// view.
@@ -83,7 +92,7 @@ impl RevisionDelta {
     /// Computes the changes from `revision` to the snapshot's revision. Returns `None` if the history does not cover
     /// them.
     pub(crate) fn new(snapshot: &Snapshot, revision: u64) -> Option<Self> {
-        let changed = snapshot.changed_since(revision)?;
+        let changed = view_changes(snapshot, revision)?;
         let shared = shared_delta(&snapshot.state, &changed);
         Some(Self::from_changes(&snapshot.state, revision, shared, &changed))
     }
@@ -176,6 +185,14 @@ pub(super) fn assigned_pod(object: &Arc<Object>) -> Option<AssignedPod> {
 pub fn delta(cache: &DeltaCache, node: &str, have: Option<u64>) -> Option<EncodedDelta> {
     match have.and_then(|revision| Some((revision, cache.delta_from(revision)?))) {
         Some((revision, revision_delta)) => revision_delta.for_node(cache, node, revision),
+        None => Some(full_view_delta(cache, node)),
+    }
+}
+
+/// Like [`delta`], for a node that no change from `have` up to revision `examined` affects.
+pub(super) fn delta_after(cache: &DeltaCache, node: &str, have: u64, examined: u64) -> Option<EncodedDelta> {
+    match cache.delta_from(examined) {
+        Some(revision_delta) => Some(revision_delta.for_node(cache, node, examined)?.starting_at(have)),
         None => Some(full_view_delta(cache, node)),
     }
 }

@@ -5,7 +5,10 @@
 
 use crate::machine::history::ChangedObjects;
 use crate::machine::{Snapshot, State};
-use crate::sync::delta::{RevisionDelta, SharedView, assigned_pod, changed_pods, endpoints_of, shared_delta};
+use crate::sync::catch_up::is_close_behind;
+use crate::sync::delta::{
+    RevisionDelta, SharedView, assigned_pod, changed_pods, endpoints_of, shared_delta, view_changes,
+};
 use crate::sync::policy_items;
 use crate::sync::view_items::{node_item, service_item};
 use fairlead_proto::lock::MutexExt as _;
@@ -70,7 +73,7 @@ impl DeltaCache {
     #[must_use]
     pub fn advance(&self, next: Arc<Snapshot>) -> Self {
         let from = self.snapshot.state.revision();
-        let Some(changed) = next.changed_since(from) else { return Self::new(next) };
+        let Some(changed) = view_changes(&next, from) else { return Self::new(next) };
         let mut shared_digest = self.shared_digest;
         let delta = shared_delta(&next.state, &changed);
         let mut policy = self.policy.clone();
@@ -146,6 +149,12 @@ impl DeltaCache {
     #[must_use]
     pub fn has_delta_from(&self, revision: Option<u64>) -> bool {
         revision.is_some_and(|revision| self.delta_from(revision).is_some())
+    }
+
+    /// Returns whether the delta from `revision` is cached, or takes little time to compute.
+    pub(super) fn is_delta_cheap(&self, revision: u64) -> bool {
+        let is_cached = self.deltas.locked().contains_key(&revision);
+        is_cached || is_close_behind(&self.snapshot, revision)
     }
 
     /// Returns the delta from `revision` to this snapshot, or `None` if the history does not cover it.

@@ -8,6 +8,7 @@
 
 mod address_reports;
 pub mod cache_updater;
+pub(crate) mod catch_up;
 pub mod delta;
 pub mod delta_cache;
 pub(crate) mod drained_pods;

@@ -26,8 +26,6 @@ use crate::transport::grpc::framed::Framed;
 use crate::transport::grpc::stream::MessageSender;
 use failover::FailoverRequests;
 use fairlead_proto::internal::v1::{command, rejection};
-use fairlead_proto::simulation::spawn_blocking;
-use fairlead_proto::tasks::output_or_log;
 use fairlead_proto::trace;
 use fairlead_proto::v1::{
     AgentMessage, DataplaneAnswer, DataplaneQuery, Goodbye, Hello, PodStatusReport, ServerMessage, Welcome,
@@ -39,6 +37,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
 use tonic::Status;
 use tracing::Span;
 
@@ -214,7 +213,7 @@ impl Session {
                 return Some(reason.to_owned());
             }
             if !self.waiting_ack {
-                self.send_delta(&latest).await?;
+                self.send_delta(&latest, inbound).await?;
                 self.failover.view_revision = latest.snapshot.state.revision();
             }
             self.send_view_confirmations();
@@ -279,7 +278,7 @@ impl Session {
     }
 
     /// Sends the delta to the latest revision, if any change affects the node. Returns `None` if the stream is closed.
-    async fn send_delta(&mut self, cache: &Arc<DeltaCache>) -> Option<()> {
+    async fn send_delta(&mut self, cache: &Arc<DeltaCache>, inbound: &mut Call<AgentMessage>) -> Option<()> {
         let current_revision = cache.snapshot.state.revision();
         let have =
             self.sent.or((self.hello.have > 0 && self.hello.have <= current_revision).then_some(self.hello.have));
@@ -287,13 +286,20 @@ impl Session {
             self.record_progress(current_revision);
             return Some(());
         }
-        let examined = have.map(|have| have.max(self.unaffected_until));
-        let encoded = if let Some(have) = have.filter(|_| cache.has_delta_from(examined)) {
-            delta::delta(cache, &self.node, examined).map(|encoded| encoded.starting_at(have))
-        } else {
-            let (task_cache, node) = (cache.clone(), self.node.clone());
-            // A full view scans all Services, so build it off the async worker threads.
-            output_or_log("full view", spawn_blocking(move || delta::delta(&task_cache, &node, None)).await)?
+        let resumed = have.map(|have| (have, have.max(self.unaffected_until)));
+        let encoded = match resumed {
+            Some((have, examined)) if cache.is_delta_cheap(examined) => {
+                delta::delta_after(cache, &self.node, have, examined)
+            }
+            _ => {
+                let (cache, node) = (cache.clone(), self.node.clone());
+                let compute = move || match resumed {
+                    Some((have, examined)) => delta::delta_after(&cache, &node, have, examined),
+                    None => delta::delta(&cache, &node, None),
+                };
+                // Boxed, because few streams need it at a time.
+                Box::pin(self.compute_while_receiving(compute, inbound)).await?
+            }
         };
         let mut encoded = match encoded {
             Some(encoded) => encoded,
@@ -321,6 +327,25 @@ impl Session {
         self.waiting_ack = true;
         self.last_sent = Instant::now();
         Some(())
+    }
+
+    /// Runs `compute` off the runtime's threads. Many nodes may be ahead in the queue, so the agent's heartbeats are read
+    /// meanwhile. Returns `None` if the stream is closed.
+    async fn compute_while_receiving<T: Send + 'static>(
+        &mut self,
+        compute: impl FnOnce() -> T + Send + 'static,
+        inbound: &mut Call<AgentMessage>,
+    ) -> Option<T> {
+        // A task of its own, so that it does not hold up the queue while this one is busy with a message.
+        let mut computed = AbortOnDropHandle::new(tokio::spawn(self.shared.catch_ups.clone().run(compute)));
+        loop {
+            tokio::select! {
+                output = &mut computed => return output.ok()?,
+                message = inbound.message() => if let Some(kind) = message.ok()??.kind {
+                    self.on_message(kind).await;
+                },
+            }
+        }
     }
 
     /// Starts a span for each traced change in a delta, and returns the trace contexts to send with it. The spans end

@@ -3,6 +3,7 @@
 use crate::raft::Consensus;
 use crate::raft::proposer::Proposer;
 use crate::sync::cache_updater::LatestCache;
+use crate::sync::catch_up::CatchUpLimiter;
 use crate::sync::delta_cache::DeltaCache;
 use crate::sync::drift::DriftLog;
 use crate::sync::node_claims::NodeClaims;
@@ -32,6 +33,8 @@ pub struct Sessions {
     /// The cluster domain, which is passed on to agents.
     pub cluster_domain: String,
     cache_rx: watch::Receiver<LatestCache>,
+    /// Computes full views, and the deltas of nodes that are far behind.
+    pub(super) catch_ups: CatchUpLimiter,
     /// Notified when a stream needs the delta cache, to wake the task that maintains it.
     pub wanted: Arc<Notify>,
     /// Ends every session when cancelled.
@@ -70,6 +73,7 @@ impl Sessions {
             server: String::new(),
             cluster_domain: String::new(),
             cache_rx,
+            catch_ups: CatchUpLimiter::default(),
             wanted: Arc::default(),
             cancel,
             links: StreamRegistry::default(),
