@@ -144,16 +144,22 @@ fn largest_data_file(directory: &Path) -> anyhow::Result<PathBuf> {
             if metadata.is_dir() {
                 pending.push(path);
             } else if path.extension().is_some_and(|extension| extension == "log" || extension == "sst") {
-                largest_so_far = largest_so_far.max(Some((metadata.len(), path)));
+                largest_so_far = largest_so_far.max(Some((data_length(&path)?, path)));
             }
         }
     }
     largest_so_far.map(|(_, path)| path).context("the member has no database files yet")
 }
 
+/// Returns the length of a file without the zeros at its end. A WAL has many, and damage to them would test nothing.
+fn data_length(path: &Path) -> anyhow::Result<u64> {
+    let last = fs::read(path)?.iter().rposition(|byte| *byte != 0);
+    Ok(last.map_or(0, |offset| offset as u64 + 1))
+}
+
 fn flip_random_bit(path: &Path, random: &mut Random) -> anyhow::Result<()> {
     let mut file = OpenOptions::new().read(true).write(true).open(path)?;
-    let length = file.metadata()?.len();
+    let length = data_length(path)?;
     ensure!(length > 0, "cannot flip a bit in an empty file");
     let position = SeekFrom::Start(random.below(length));
     let mut byte = [0];
@@ -166,7 +172,7 @@ fn flip_random_bit(path: &Path, random: &mut Random) -> anyhow::Result<()> {
 
 fn truncate(path: &Path, random: &mut Random) -> anyhow::Result<()> {
     let file = OpenOptions::new().write(true).open(path)?;
-    let length = file.metadata()?.len();
+    let length = data_length(path)?;
     file.set_len(length / 2 + random.below(length / 2))?;
     Ok(())
 }

@@ -26,6 +26,7 @@ pub mod repair;
 mod snapshot;
 mod snapshot_store;
 mod sync_mark;
+mod wal_space;
 mod writer;
 
 #[cfg(test)]

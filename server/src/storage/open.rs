@@ -7,6 +7,7 @@ use crate::storage::log::LogStore;
 use crate::storage::machine::StateMachine;
 use crate::storage::snapshot_store::SnapshotStore;
 use crate::storage::sync_mark::SyncMark;
+use crate::storage::wal_space::WalSpace;
 use crate::storage::writer::Writer;
 use crate::storage::{keys, load};
 use rocksdb::{
@@ -38,6 +39,8 @@ const COMPACTION_READAHEAD_BYTES: usize = 128 * 1024;
 const BLOCK_CACHE_BYTES: usize = 2 * 1024 * 1024;
 /// WAL size above which the oldest memtables are flushed. This bounds disk use and startup time.
 const MAX_WAL_BYTES: u64 = 128 * 1024 * 1024;
+/// The size to which a WAL file is extended. RocksDB starts the next one when the memtable of the log or the state is full.
+pub(super) const WAL_FILE_BYTES: u64 = 2 * WRITE_BUFFER_BYTES as u64;
 
 /// File that exists while a repair replaces the database. It holds the name of the directory with the damaged files.
 pub(super) const REPAIR_MARKER: &str = "repairing";
@@ -119,6 +122,7 @@ pub struct Database {
     /// The RocksDB handle.
     pub db: Rocks,
     pub(super) disk: Arc<Disk>,
+    wal_space: WalSpace,
     /// Declared after `db`, so it is dropped only once the database is closed. See [`OpenTracker`].
     open_token: Arc<()>,
     /// Test hook: the number of commits that still succeed. Later ones fail, simulating a crash or a disk failure.
@@ -148,6 +152,7 @@ impl Database {
         let mut options = rocksdb::WriteOptions::default();
         options.set_sync(sync);
         self.disk.calls.track(|| {
+            self.wal_space.prepare(batch.size_in_bytes());
             self.db.write_opt(batch, &options).map_err(|error| io::Error::other(error.to_string()))?;
             // There is only one writer, so the latest sequence number is that of this batch.
             if sync { self.disk.mark.set(self.db.latest_sequence_number()) } else { Ok(()) }
@@ -352,6 +357,7 @@ fn open_rocksdb(path: &Path, options: &Options, synced: u64) -> Result<Database,
     let mark = mark.map_err(|error| OpenError::Directory { path: path.to_owned(), error })?;
     Ok(Database {
         db,
+        wal_space: WalSpace::new(directory.clone(), WAL_FILE_BYTES),
         disk: Arc::new(Disk::new(directory, mark)),
         open_token: Arc::default(),
         #[cfg(test)]
