@@ -171,7 +171,7 @@ def benchmark(arguments: argparse.Namespace) -> None:
     ]
     versions = "; ".join(output_of(program, "--version").splitlines()[0] for program in programs)
     print(f"== Control plane: {versions}; {os.cpu_count()} cores")
-    print("Fairlead has three servers (one in the soak) with TLS and default settings; etcd has no TLS.")
+    print("Fairlead has three servers (one in the soak) with TLS and default settings; etcd has no TLS unless noted.")
     print("CPU is summed over the servers. A ratio is Fairlead's figure divided by the other.", flush=True)
     results: dict[str, object] = {}
     regressed: list[Figure] = []

@@ -8,17 +8,19 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
 
-from deploy.bench.control_plane.kubernetes_stack import Etcd
+from deploy.bench.control_plane.etcd import Etcd
 from deploy.bench.control_plane.objects import create, one_pod_each
 from deploy.bench.control_plane.stack import Bench, FairleadStack, encode
 from deploy.bench.lib.figures import FAIRLEAD, Figure, Figures
 from deploy.bench.lib.lab import output_of
-from deploy.bench.lib.usage import client_cpu_seconds, cpu_seconds
+from deploy.bench.lib.usage import client_cpu_seconds, cpu_seconds, disk_counters
+from deploy.harness.namespaces import WORK
 from deploy.harness.process import Process, wait_until
-from deploy.harness.rest import read_metrics, request
+from deploy.harness.rest import request
 from deploy.harness.system import Failure
 
 ETCD = "etcd"
+ETCD_WITH_TLS = "etcd with TLS"
 WRITE_CLIENTS = (1, 128, 512)
 # Lets a restarted member catch up before the next hand-over.
 REJOIN_SECONDS = 1
@@ -35,44 +37,55 @@ class Store:
     wait_for_member: Callable[[int], None]
 
 
-def start_stores(bench: Bench) -> dict[str, Store]:
-    """Both run at once. The idle one uses about 1% of a core."""
-    stack, etcd = FairleadStack(bench), Etcd(bench.lab)
+def start_fairlead(bench: Bench) -> Store:
+    stack = FairleadStack(bench)
 
     def wait_for_server(index: int) -> None:
         wait_until(partial(request, stack.servers[index], "/readyz", stack.tls))
 
-    def etcd_revision() -> float:
-        return max(read_metrics(address)["etcd_debugging_mvcc_current_revision"] for address in etcd.addresses)
+    flags = ["--on", "fairlead", "--servers", ",".join(stack.cluster.grpc), *stack.tls_flags]
+    return Store(flags, stack.control_plane, stack.resource_version, wait_for_server)
 
-    ours = ["--on", "fairlead", "--servers", ",".join(stack.cluster.grpc), *stack.tls_flags]
-    theirs = ["--on", "etcd", "--servers", ",".join(etcd.addresses)]
-    return {
-        FAIRLEAD: Store(ours, stack.control_plane, stack.resource_version, wait_for_server),
-        ETCD: Store(theirs, etcd.processes, etcd_revision, lambda _: etcd.wait_until_healthy()),
-    }
+
+def start_etcd(bench: Bench, has_tls: bool) -> Store:
+    etcd = Etcd(bench.lab, has_tls)
+    flags = ["--on", "etcd", "--servers", ",".join(etcd.addresses), *etcd.tls_flags]
+    return Store(flags, etcd.processes, etcd.revision, lambda _: etcd.wait_until_healthy())
 
 
 def write_once(bench: Bench, store: Store, clients: int, profile: str) -> dict[Figure, float]:
     flags = ("--op", "write", "--clients", str(clients), "--seconds", str(bench.seconds), "--json")
-    with bench.profile(profile, store.processes):
+    with bench.profile(profile.replace(" ", "-"), store.processes):
         revision, server_cpu, client_cpu = store.revision(), cpu_seconds(store.processes), client_cpu_seconds()
+        disk_before = disk_counters(WORK)
         result = json.loads(output_of(bench.examples / "load", "load", *store.flags, *flags))
+        disk = disk_counters(WORK)
         server_cpu, client_cpu = cpu_seconds(store.processes) - server_cpu, client_cpu_seconds() - client_cpu
     if (changes := store.revision() - revision) < result["count"]:
         raise Failure(f"{result['count']} writes made only {changes:.0f} revisions")
     event = f"gRPC writes, {clients} at a time"
-    return {
+    values = {
         Figure(event, "writes per second", 0, ratio_at_least=1, better="higher"): result["count"] / result["seconds"],
         Figure(event, "p50 (ms)"): result["p50_ms"],
         Figure(event, "p99 (ms)"): result["p99_ms"],
         Figure(event, "CPU per write (µs)", 0): 1e6 * server_cpu / result["count"],
         Figure(event, "client's CPU (% of a core)", 0, better=None): 100 * client_cpu / result["seconds"],
     }
+    if disk and disk_before:
+        # The counters include other programs, so a baseline is not compared with them.
+        flushes, written_kib = disk.flushes - disk_before.flushes, disk.written_kib - disk_before.written_kib
+        values[Figure(event, "disk flushes per write", better=None)] = flushes / result["count"]
+        values[Figure(event, "written to disk per write (KiB)", 1, better=None)] = written_kib / result["count"]
+    return values
 
 
 def writes(bench: Bench, figures: Figures) -> None:
-    stores = start_stores(bench)
+    # All run at once. An idle one uses about 1% of a core. The target applies to the first that follows Fairlead.
+    stores = {
+        FAIRLEAD: start_fairlead(bench),
+        ETCD_WITH_TLS: start_etcd(bench, has_tls=True),
+        ETCD: start_etcd(bench, has_tls=False),
+    }
     for number in range(bench.rounds):
         bench.announce(f"gRPC writes, round {number + 1} of {bench.rounds}")
         for clients in WRITE_CLIENTS:
@@ -97,7 +110,7 @@ def stop_leader(bench: Bench, store: Store) -> float:
 
 
 def handover(bench: Bench, figures: Figures, count: int) -> None:
-    stores = start_stores(bench)
+    stores = {FAIRLEAD: start_fairlead(bench), ETCD: start_etcd(bench, has_tls=False)}
     gaps: dict[str, list[float]] = {name: [] for name in stores}
     for number in range(count):
         time.sleep(REJOIN_SECONDS)

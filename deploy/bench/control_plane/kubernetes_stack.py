@@ -4,61 +4,20 @@ import json
 from functools import partial
 from pathlib import Path
 
+from deploy.bench.control_plane.etcd import Etcd
 from deploy.bench.control_plane.objects import NODE
 from deploy.bench.control_plane.stack import Bench, Stack
-from deploy.bench.lib.lab import Lab
+from deploy.bench.lib.certificates import issue_certificate
 from deploy.harness.downloads import conda_program
 from deploy.harness.namespaces import WORK
 from deploy.harness.network import Host
 from deploy.harness.process import Process, wait_until
 from deploy.harness.rest import request
-from deploy.harness.system import run
 
 # At the default of 20 requests per second, the controllers alone would need minutes for 5,000 Services.
 CONTROLLER_RATE = ("--kube-api-qps=2000", "--kube-api-burst=2000")
 # Without a kubelet, this controller would mark the node and its pods as not ready.
 CONTROLLERS = "--controllers=*,-node-lifecycle-controller"
-
-
-class Etcd:
-    """Three members with default settings, and so without TLS."""
-
-    def __init__(self, lab: Lab) -> None:
-        self.lab = lab
-        self.hosts = [lab.add_host(f"etcd-{number}") for number in (1, 2, 3)]
-        self.addresses = [f"{host.address}:2379" for host in self.hosts]
-        self.processes = [self.start(host) for host in self.hosts]
-        self.wait_until_healthy()
-
-    def start(self, host: Host) -> Process:
-        members = ",".join(f"{member.name}=http://{member.address}:2380" for member in self.hosts)
-        client, peer = f"http://{host.address}:2379", f"http://{host.address}:2380"
-        return self.lab.start(
-            host.name,
-            host,
-            *("etcd", "--name", host.name, "--data-dir", WORK / host.name, "--initial-cluster", members),
-            *("--listen-client-urls", client, "--advertise-client-urls", client),
-            *("--listen-peer-urls", peer, "--initial-advertise-peer-urls", peer),
-        )
-
-    def wait_until_healthy(self) -> None:
-        for address in self.addresses:
-            wait_until(partial(request, address, "/health"))
-
-
-def issue_certificate(directory: Path, name: str, subject: str, *extensions: str) -> Path:
-    """Writes NAME.crt and NAME.key, and returns a file with both. The name "ca" is the issuer of the others."""
-    certificate, key = directory / f"{name}.crt", directory / f"{name}.key"
-    command: list[str | Path] = ["openssl", "req", "-x509", "-noenc", "-subj", subject]
-    command += ["-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-keyout", key, "-out", certificate]
-    if name != "ca":
-        command += ["-CA", directory / "ca.crt", "-CAkey", directory / "ca.key"]
-        for extension in ("basicConstraints=CA:FALSE", *extensions):
-            command += ["-addext", extension]
-    run(*command)
-    both = directory / f"{name}.pem"
-    both.write_text(certificate.read_text() + key.read_text())
-    return both
 
 
 def kubeconfig(server: str, ca: Path, identity: Path) -> str:

@@ -14,6 +14,9 @@ from deploy.harness.process import Process
 from deploy.harness.system import Failure
 
 MIB = 1024 * 1024
+# Positions in a block device's stat file. Linux has counted flushes since 5.5.
+STAT_WRITTEN_SECTORS, STAT_FLUSHES = 6, 15
+SECTORS_PER_KIB = 2
 
 
 @dataclass(frozen=True)
@@ -70,6 +73,26 @@ def pss_mib(processes: Sequence[Process]) -> float:
 def written_bytes(processes: Sequence[Measured]) -> int:
     """Returns the bytes of files that were dirtied, in whole pages."""
     return _sum_field(processes, "io", "write_bytes")
+
+
+@dataclass(frozen=True)
+class DiskCounters:
+    flushes: int
+    written_kib: float
+
+
+def disk_counters(path: Path) -> DiskCounters | None:
+    """Returns what all programs have asked of the disk that holds `path`, or None if that is not one block device."""
+    number = path.stat().st_dev
+    device = Path(f"/sys/dev/block/{os.major(number)}:{os.minor(number)}").resolve()
+    if not device.exists():
+        return None
+    # The kernel counts flushes only for the whole disk.
+    disk = device.parent if (device / "partition").exists() else device
+    fields = [int(field) for field in (disk / "stat").read_text().split()]
+    if len(fields) <= STAT_FLUSHES:
+        return None
+    return DiskCounters(fields[STAT_FLUSHES], fields[STAT_WRITTEN_SECTORS] / SECTORS_PER_KIB)
 
 
 def files(directory: Path) -> list[Path]:
