@@ -24,7 +24,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) async fn record_final_views(worker: &mut Worker, watcher_names: &[String]) -> bool {
     let context = worker.stage.clone();
     let mut progressed_at = Instant::now();
-    let mut watched = context.large_service.locked().watchers.clone();
+    let mut watched = watched_backends(&context);
     while !context.is_stopped() {
         // A write with an unknown outcome can still take effect, so the pods are listed each time.
         let Some(pods) = record_pods(worker).await else { continue };
@@ -36,7 +36,7 @@ pub(super) async fn record_final_views(worker: &mut Worker, watcher_names: &[Str
         };
         let agrees = |view: &FinalView| view.found.as_ref().is_ok_and(|found| sorted(found) == sorted(&view.expected));
         let has_converged = views.iter().all(agrees);
-        let latest = context.large_service.locked().watchers.clone();
+        let latest = watched_backends(&context);
         if latest != watched {
             watched = latest;
             progressed_at = Instant::now();
@@ -48,6 +48,11 @@ pub(super) async fn record_final_views(worker: &mut Worker, watcher_names: &[Str
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     false
+}
+
+/// Returns each watcher's copy. Its revision is no sign of progress, because bookmarks advance it for ever.
+fn watched_backends(context: &RunContext) -> Vec<Option<Backends>> {
+    context.large_service.locked().watchers.values().map(|state| state.backends.clone()).collect()
 }
 
 async fn collect_views(context: &RunContext, pods: &Backends, watcher_names: &[String]) -> Vec<FinalView> {
@@ -62,8 +67,11 @@ async fn collect_views(context: &RunContext, pods: &Backends, watcher_names: &[S
         });
     };
     for name in watcher_names {
-        let found = context.large_service.locked().watchers.get(name).cloned();
-        add(name.clone(), pods, found.context("it has received nothing"));
+        let observed = context.large_service.locked();
+        let state = observed.watchers.get(name).cloned().unwrap_or_default();
+        let listed_at = observed.pods.keys().next_back().copied().unwrap_or_default();
+        let source = format!("{name} ({state}; pods listed at revision {listed_at})");
+        add(source, pods, state.backends.context("it has received nothing"));
     }
     let servers: Vec<Host> = cluster.server_hosts().collect();
     let lists: Vec<_> = servers.iter().map(|host| slices::list(cluster, *host)).collect();

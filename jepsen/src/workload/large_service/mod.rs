@@ -80,7 +80,7 @@ pub struct Observations {
     /// The views at each size after the faults.
     pub final_views: Vec<FinalView>,
     /// The current state of each watcher, by name.
-    watchers: BTreeMap<String, Backends>,
+    watchers: BTreeMap<String, watchers::WatcherState>,
 }
 
 /// A write to the pod with this number.
