@@ -206,7 +206,14 @@ impl ObjectsService {
             0 if since == 0
                 && let Some(packed) = snapshot.state.packed(&key) =>
             {
-                return Ok(EncodedObjectResponse::from_read(packed.to_shared_bytes(), revision));
+                let bytes = if packed.as_large().is_some() {
+                    // Unlike other objects, it is encoded for each request.
+                    let large = packed.clone();
+                    self.list_limiter.run(identity, move || large.to_shared_bytes()).await?
+                } else {
+                    packed.to_shared_bytes()
+                };
+                return Ok(EncodedObjectResponse::from_read(bytes, revision));
             }
             0 => Self::live_object(&snapshot, &key, since)?,
             future if future > revision => {
