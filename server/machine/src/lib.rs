@@ -54,6 +54,7 @@ pub mod ranges;
 mod readdress;
 mod records;
 pub mod reservations;
+mod same_spec;
 mod service;
 pub mod slices;
 mod snapshot;

@@ -10,6 +10,7 @@ use crate::delete::{self, Removable};
 use crate::internal::{DRAINED_BY_ITSELF, DRAINED_SINCE};
 use crate::outcome::CommandResult;
 use crate::quota;
+use crate::same_spec::same_spec;
 use crate::transaction::Transaction;
 use crate::version::{APPLICATIONS_VERSION, OWN_DRAIN_VERSION, PRIORITIES_VERSION};
 use crate::{expansion, outcome, service, slices};
@@ -392,7 +393,7 @@ fn spec_changed(new: &Object, old: &Object) -> bool {
     match (&new.kind, &old.kind) {
         (Some(object::Kind::Node(new)), Some(object::Kind::Node(old))) => extras_differ || new.spec != old.spec,
         (Some(object::Kind::Pod(new)), Some(object::Kind::Pod(old))) => extras_differ || new.spec != old.spec,
-        (Some(object::Kind::Service(new)), Some(object::Kind::Service(old))) => extras_differ || new.spec != old.spec,
+        (Some(object::Kind::Service(new)), Some(object::Kind::Service(old))) => extras_differ || !same_spec(old, new),
         (Some(object::Kind::AddressPool(new)), Some(object::Kind::AddressPool(old))) => {
             extras_differ || new.spec != old.spec
         }

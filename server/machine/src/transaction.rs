@@ -12,6 +12,7 @@ mod upgrade;
 use crate::balancer::{self, Backlog};
 use crate::balancer_index::entries::member_entries;
 use crate::quota;
+use crate::same_spec::same_spec;
 use crate::state::Selection;
 use crate::version::{FALLBACKS_VERSION, LIMITS_VERSION};
 use crate::{Applied, Change, State, TouchedRecords};
@@ -345,7 +346,7 @@ impl<'a> Transaction<'a> {
     /// Marks a changed Service as dirty. All its pods are rescanned unless its spec is unchanged.
     fn mark_service(&mut self, key: &Key, [old, new]: [Option<&Service>; 2]) {
         if let (Some(old), Some(new)) = (old, new)
-            && old.spec == new.spec
+            && same_spec(old, new)
             && tiers::choose_alike(old, new)
         {
             self.mark_endpoints(&key.namespace, &key.name);

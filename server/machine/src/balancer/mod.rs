@@ -18,6 +18,7 @@ pub(crate) mod status;
 mod successors;
 
 use crate::balancer_index::entries::{self, Entry, Place, Queue, SharingGroup, User};
+use crate::same_spec::same_spec;
 use crate::{Change, State};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{AddressAssignment, AddressPool, Kind, Object, Service};
@@ -252,7 +253,7 @@ fn outdated(state: &State, holders: &[ObjectRef], assignment: &AddressAssignment
 fn has_same_inputs(old: &Service, new: &Service) -> bool {
     let annotations = [old, new].map(|service| service.metadata.as_ref().map(|metadata| &metadata.annotations));
     let ingress = [old, new].map(|service| service.status.as_ref().and_then(|status| status.load_balancer.as_ref()));
-    old.spec == new.spec
+    same_spec(old, new)
         && entries::uses_pools(old) == entries::uses_pools(new)
         && annotations[0] == annotations[1]
         && ingress[0] == ingress[1]

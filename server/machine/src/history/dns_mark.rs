@@ -3,6 +3,7 @@
 //! Invariant: every field that the server's `dns::changes` reads is compared here.
 
 use crate::derive::is_finished;
+use crate::same_spec::same_spec;
 use fairlead_proto::v1::{Kind, Node, Object, Pod};
 
 /// Returns false if a change from `old` to `new` certainly leaves the zone as it is.
@@ -16,7 +17,7 @@ pub(super) fn affects_dns(kind: Kind, old: Option<&Object>, new: Option<&Object>
         Kind::Namespace => false,
         Kind::Node => old.as_node().map(node_fields) != new.as_node().map(node_fields),
         Kind::Pod => old.as_pod().map(pod_fields) != new.as_pod().map(pod_fields),
-        Kind::Service => old.as_service().map(|old| &old.spec) != new.as_service().map(|new| &new.spec),
+        Kind::Service => !old.as_service().zip(new.as_service()).is_some_and(|(old, new)| same_spec(old, new)),
         _ => true,
     }
 }

@@ -13,6 +13,7 @@ use crate::large_endpoints::{as_large, both_large, head_of};
 use crate::packed::{Packed, is_stored_decoded};
 use crate::ranges::{Cidrs, Ranges};
 use crate::reservations::{self, Host, Networks};
+use crate::same_spec::same_spec;
 use crate::{clock, derive, slices};
 use fairlead_proto::internal::v1::{
     AccessRecord, InitCluster, LeaseEpoch, Member, Outcome, Session, SessionWrite, StateMeta,
@@ -381,7 +382,7 @@ fn member_host(member: &Member) -> Host {
 /// is cheaper than building the entries.
 fn has_same_service_spec(old: Option<&ObjectRef>, new: Option<&ObjectRef>) -> bool {
     let [old, new] = [old, new].map(|object| object.and_then(|object| object.as_service()));
-    old.zip(new).is_some_and(|(old, new)| old.spec == new.spec)
+    old.zip(new).is_some_and(|(old, new)| same_spec(old, new))
 }
 
 /// Returns the ClusterIPs that a Service holds. Headless and ExternalName Services hold none.

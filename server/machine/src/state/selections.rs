@@ -3,6 +3,7 @@
 use super::State;
 use crate::derive;
 use crate::endpoint_size::{is_oversized, label_weight, listed_size, port_weight};
+use crate::same_spec::same_spec;
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Kind, Object, Service};
 use rpds::RedBlackTreeMapSync as Map;
@@ -69,9 +70,13 @@ impl State {
         match key.kind {
             Kind::Service => {
                 let [old, new] = [old, new].map(|object| object.and_then(Object::as_service));
-                if old.map(|old| &old.spec) == new.map(|new| &new.spec)
-                    && old.map(service_label_weight) == new.map(service_label_weight)
-                {
+                let is_unchanged = match (old, new) {
+                    (Some(old), Some(new)) => {
+                        same_spec(old, new) && service_label_weight(old) == service_label_weight(new)
+                    }
+                    _ => old.is_none() && new.is_none(),
+                };
+                if is_unchanged {
                     return Vec::new();
                 }
                 vec![(&key.name, new.and_then(|new| self.select(&key.namespace, new)))]
