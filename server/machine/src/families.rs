@@ -9,7 +9,7 @@ use fairlead_proto::v1::ServiceSpec;
 use std::net::IpAddr;
 
 const POLICY_FIELD: &str = "spec.ipFamilyPolicy";
-const SINGLE_STACK: &str = "SingleStack";
+pub(super) const SINGLE_STACK: &str = "SingleStack";
 
 /// Fills in `ipFamilyPolicy` and `ipFamilies`. `old` is the stored spec, if any. A headless Service needs no address,
 /// so it may name any family.

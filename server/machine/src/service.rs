@@ -11,6 +11,7 @@ use crate::allocate::{AddressPool, Pool, seed};
 use crate::families::format_list;
 use crate::ranges::{Stack, family_of};
 use crate::reservations::Reservation;
+use crate::same_spec::same_spec;
 use crate::state::{cluster_addresses, node_ports};
 use crate::version::{APPLICATIONS_VERSION, RECORDS_VERSION};
 use crate::{State, families, outcome};
@@ -76,6 +77,35 @@ pub(super) fn keep_allocations(state: &State, new: &mut Service, old: &Service) 
 /// Fills in the address families and allocates missing ClusterIPs and NodePorts. `old` is the stored Service, whose
 /// addresses and ports may be reused.
 pub(super) fn complete(state: &State, service: &mut Service, old: Option<&Service>) -> Result<(), ServiceError> {
+    let is_unchanged = old.is_some_and(|old| same_spec(old, service));
+    if is_unchanged && service.spec.as_ref().is_some_and(|spec| is_complete(state, spec)) {
+        return Ok(());
+    }
+    allocate(state, service, old)
+}
+
+/// Returns true only if [`allocate`] would accept a stored spec and leave it as it is.
+///
+/// Being stored does not prove that, because an older version may have written the spec. A member that skips the
+/// allocation must get the same result as one that does not, so anything unusual counts as incomplete.
+fn is_complete(state: &State, spec: &ServiceSpec) -> bool {
+    let ([family], [address]) = (&spec.ip_families[..], &spec.cluster_ips[..]) else { return false };
+    let has_address = spec.ip_family_policy.as_deref() == Some(families::SINGLE_STACK)
+        && *address == spec.cluster_ip
+        && address.parse().is_ok_and(|address| family_of(address) == family.as_str())
+        && state.addresses().pool(family).is_some();
+    let is_settled = |port: i32, is_needed: bool| match port {
+        0 => !is_needed,
+        _ => u16::try_from(port).is_ok_and(|port| state.node_ports().contains(port.into())),
+    };
+    let needs_ports = allocates_node_ports(spec);
+    has_address
+        && !spec.r#type.is_empty()
+        && spec.ports.iter().all(|port| is_settled(port.node_port, needs_ports))
+        && is_settled(spec.health_check_node_port, needs_health_port(spec))
+}
+
+fn allocate(state: &State, service: &mut Service, old: Option<&Service>) -> Result<(), ServiceError> {
     let metadata = service.metadata.as_ref();
     let uid = metadata.map(|metadata| metadata.uid.as_str()).unwrap_or_default();
     let name = metadata.map(|metadata| [&metadata.namespace, "/", &metadata.name].concat()).unwrap_or_default();
@@ -335,4 +365,80 @@ fn exhausted_error(message: &str, field: &str, reason: &str, hint: String) -> Se
         message.to_owned(),
         FieldProblem { field: field.to_owned(), reason: reason.to_owned(), message: hint },
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{World, port, service_with};
+    use proptest::prelude::*;
+    use proptest::sample::select;
+
+    /// Generates specs that are complete, or that differ from such a one in ways that no current version stores.
+    fn stored_specs() -> impl Strategy<Value = ServiceSpec> {
+        let usually = |usual: &'static str, others: &'static [&'static str]| {
+            prop_oneof![8 => Just(usual), 2 => select(others)].prop_map(str::to_owned)
+        };
+        let address = move || usually("10.96.0.5", &["", "None", "10.96.0.6", "192.0.2.1", "fd00:96::5", "010.96.0.5"]);
+        let family = usually("IPv4", &["IPv6", ""]);
+        let count = || prop_oneof![8 => Just(1_usize), 1 => Just(0), 1 => Just(2)];
+        let addresses = count().prop_flat_map(move |count| prop::collection::vec(address(), count));
+        let families = count().prop_flat_map(move |count| prop::collection::vec(family.clone(), count));
+        let policy = prop::option::weighted(0.9, usually("SingleStack", &["PreferDualStack", "RequireDualStack"]));
+        let node_port = || prop_oneof![4 => Just(0), 4 => 30_000..30_003, 1 => select(&[-1, 80, 70_000][..])];
+        let kind = select(&["ClusterIP", "NodePort", "LoadBalancer", "ExternalName", ""][..]);
+        let ports = (prop::collection::vec(node_port(), 0..3), node_port(), any::<Option<bool>>(), any::<bool>());
+        (kind, (address(), addresses, families, policy), ports).prop_map(|(kind, addresses, ports)| {
+            let (cluster_ip, cluster_ips, ip_families, ip_family_policy) = addresses;
+            let (node_ports, health_check_node_port, allocate_load_balancer_node_ports, is_local) = ports;
+            let with_node_port = |node_port| fairlead_proto::v1::ServicePort { node_port, ..port("", 80) };
+            ServiceSpec {
+                r#type: kind.into(),
+                cluster_ip,
+                cluster_ips,
+                ip_families,
+                ip_family_policy,
+                ports: node_ports.into_iter().map(with_node_port).collect(),
+                health_check_node_port,
+                allocate_load_balancer_node_ports,
+                external_traffic_policy: if is_local { "Local" } else { "Cluster" }.into(),
+                ..ServiceSpec::default()
+            }
+        })
+    }
+
+    /// Returns clusters with one and with two families, in which some of the generated values are taken.
+    fn states() -> [State; 2] {
+        [World::new(), World::dual_stack()].map(|mut world| {
+            world.create(service_with("other", |spec| {
+                spec.r#type = "NodePort".into();
+                spec.cluster_ip = "10.96.0.6".into();
+                spec.ports[0].node_port = 30_001;
+            }));
+            world.state().clone()
+        })
+    }
+
+    #[test]
+    fn skipping_the_allocation_never_changes_the_result() {
+        let states = states();
+        proptest!(ProptestConfig::with_cases(10_000), |(spec in stored_specs(), version in 1..=crate::MACHINE_VERSION)| {
+            let old = service_with("web", |stored| *stored = spec);
+            for mut state in states.clone() {
+                state.raise_machine_version(version);
+                let (mut skipped, mut allocated) = (old.clone(), old.clone());
+                prop_assert_eq!(complete(&state, &mut skipped, Some(&old)), allocate(&state, &mut allocated, Some(&old)));
+                prop_assert_eq!(skipped, allocated);
+            }
+        });
+    }
+
+    #[test]
+    fn ordinary_services_are_complete_once_stored() {
+        for kind in ["ClusterIP", "NodePort", "LoadBalancer"] {
+            let mut world = World::newest();
+            world.create(service_with("web", |spec| spec.r#type = kind.into()));
+            assert!(is_complete(world.state(), &world.service("web").spec.unwrap()), "{kind}");
+        }
+    }
 }
