@@ -1,8 +1,8 @@
 //! What only Fairlead's own crates need. It is not offered to other programs, and can change in any release.
 
+use crate::State;
 use crate::derive::selects;
-use crate::history::ChangedObjects;
-use crate::{Snapshot, State};
+use crate::history::{ChangedObjects, History};
 use fairlead_proto::model::Key;
 use fairlead_proto::v1::{Kind, Pod};
 
@@ -19,20 +19,22 @@ pub const DRAINED_BY_ITSELF: &str = "node.fairlead.io/drained-by-itself";
 /// The annotation of a drained Node that says when the drain began, in RFC 3339 format.
 pub const DRAINED_SINCE: &str = "node.fairlead.io/drained-since";
 
-/// Like [`Snapshot::changed_since`], but only with the changes that `is_relevant` selects. The others are not decoded.
+/// Returns the objects that changed after `revision`, or `None` if `history` does not cover it. Changes that
+/// `is_relevant` rejects are left out without being decoded. `history` must end at `state`.
 ///
 /// The previous value of an object is the one before its first relevant change.
 #[must_use]
-pub fn relevant_changes_since(
-    snapshot: &Snapshot,
+pub fn relevant_changes_since<'a>(
+    state: &'a State,
+    history: &'a History,
     revision: u64,
     is_relevant: fn(&HistoryEntry<'_>) -> bool,
-) -> Option<ChangedObjects<'_>> {
-    if revision > snapshot.state.revision() {
+) -> Option<ChangedObjects<'a>> {
+    if revision > state.revision() {
         return None;
     }
-    let entries = entries_after(&snapshot.history, revision).ok()?;
-    Some(ChangedObjects::from_entries(&snapshot.state, entries.filter(is_relevant)))
+    let entries = entries_after(history, revision).ok()?;
+    Some(ChangedObjects::from_entries(state, entries.filter(is_relevant)))
 }
 
 /// Returns the Services that select `pod`.

@@ -67,7 +67,7 @@ pub fn build(zone: &Zone, state: &State, history_id: &str) -> ZoneData {
 #[must_use]
 pub fn changes_since(snapshot: &Snapshot, revision: u64) -> Option<ZoneUpdate> {
     let state = &snapshot.state;
-    let changed = relevant_changes_since(snapshot, revision, |entry| entry.affects_dns())?;
+    let changed = relevant_changes_since(state, &snapshot.history, revision, |entry| entry.affects_dns())?;
     let others = [Kind::Namespace, Kind::Node, Kind::Pod].into_iter().flat_map(|kind| changed.of_kind(kind));
     let mut update = ZoneUpdate { revision: state.revision(), ..ZoneUpdate::default() };
     for key in others.map(|(key, _)| key).chain(&changed.services()) {

@@ -35,7 +35,7 @@ const PART_POLICY_BYTES: usize = 512 * 1024;
 
 /// Returns the changes after `revision` that can alter a view, or `None` if the history does not cover them.
 pub(super) fn view_changes(snapshot: &Snapshot, revision: u64) -> Option<ChangedObjects<'_>> {
-    relevant_changes_since(snapshot, revision, |entry| {
+    relevant_changes_since(&snapshot.state, &snapshot.history, revision, |entry| {
         let kind = entry.key().kind;
         matches!(kind, Kind::Service | Kind::Endpoints | Kind::Node | Kind::Pod) || policy_items::KINDS.contains(&kind)
     })
