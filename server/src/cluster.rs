@@ -317,6 +317,7 @@ pub fn own_status(consensus: &Consensus, nodes: &Nodes) -> MemberStatus {
         dns_address: nodes.addresses.dns.clone(),
         backups: Some(nodes.backups.borrow().clone()),
         notifier: consensus.notifier().get(),
+        state: consensus.health().state().into(),
         clock_ms: now_ms(),
         round_trip_us: micros(consensus.round_trip()),
         fsync_us: micros(consensus.disk_latency()),

@@ -13,6 +13,7 @@ use crate::telemetry;
 use crate::telemetry::Settings;
 use anyhow::Context as _;
 use clap::Args;
+use fairlead_proto::v1::MemberState;
 use fairlead_server::config::NodeFailureDetection;
 use fairlead_server::machine::ranges::Cidrs;
 use fairlead_server::maintenance::backups::Schedule;
@@ -329,7 +330,11 @@ fn status_line(consensus: &Consensus) -> String {
         None => format!("no leader: waiting for a majority of {} voters", raft.voters.len()),
     };
     let voter = if raft.voters.contains(&raft.id) { "" } else { ", non-voting" };
-    format!("{role}{voter}; term {}, applied {}", raft.term, raft.applied_index)
+    let trouble = match fairlead_server::internal::own_state(consensus) {
+        MemberState::Serving | MemberState::NoQuorum => String::new(),
+        state => format!(", {}", fairlead_server::internal::state_name(state)),
+    };
+    format!("{role}{voter}{trouble}; term {}, applied {}", raft.term, raft.applied_index)
 }
 
 fn build_config(args: ServerArgs, file: ServerArgs) -> anyhow::Result<fairlead_server::Config> {

@@ -8,8 +8,8 @@ use crate::api::watch::events;
 use crate::cluster;
 use crate::cluster::Nodes;
 use crate::machine::{Snapshot, State};
+use crate::raft::Consensus;
 use crate::raft::membership::describe_member_outside_raft;
-use crate::raft::{Consensus, ReadError};
 use crate::sync::session::Sessions;
 use fairlead_proto::internal::v1::DriftRequest;
 use fairlead_proto::model::{Key, path};
@@ -147,11 +147,12 @@ impl cluster_server::Cluster for ClusterService {
     async fn status(&self, _: Request<StatusRequest>) -> Result<Response<StatusResponse>, Status> {
         let snapshot = self.consensus.local_snapshot();
         let mut members = self.nodes.members().await;
-        // This member's view of the leader and the nodes has stopped. Without a leader, it is as good as any other.
-        if let Some(reason) = self.consensus.stall_error()
+        // This member's view of the nodes has stopped, or has not begun. Without a leader, it is as good as any other.
+        let health = self.consensus.health();
+        if (health.storage_fault().is_some() || !health.has_complete_data())
             && members.iter().any(|member| member.leader && member.id != self.consensus.status().id)
         {
-            return Err(crate::api::status::read_failed(&ReadError::Refused(reason)));
+            return Err(crate::api::status::read_failed(&self.consensus.refusal()));
         }
         members.extend(self.consensus.members_outside_raft().into_iter().map(|member| MemberStatus {
             id: member.id,
@@ -247,7 +248,10 @@ impl cluster_server::Cluster for ClusterService {
         let DataplaneRequest { node, reach, .. } = request.into_inner();
         let mut reach = reach.ok_or_else(|| Status::invalid_argument("the reach field is required"))?;
         // Without a quorum, fall back to the local state.
-        let snapshot = self.consensus.read().await.unwrap_or_else(|_| self.consensus.local_snapshot());
+        let snapshot = match self.consensus.read().await {
+            Ok(confirmed) => confirmed,
+            Err(_) => self.consensus.read_stale().await.map_err(|error| crate::api::status::read_failed(&error))?,
+        };
         reach.headless = headless_services(&snapshot.state, &reach.services);
         self.query_nodes(DataplaneRequest { node, reach: Some(reach), ..DataplaneRequest::default() }).await
     }

@@ -179,7 +179,7 @@ where
                     } else {
                         record_denial(self.guard.audit.as_deref(), identity, rpc, &error);
                     }
-                    Err(error)
+                    Err(status::denied_unless_behind(&self.guard.consensus, error))
                 }
             };
         let mut permit = match permit {

@@ -64,6 +64,9 @@ impl maintenance_server::Maintenance for MaintenanceService {
         })?;
         if !request.into_inner().stale {
             self.consensus.read().await.map_err(|error| status::read_failed(&error))?;
+        } else if !self.consensus.health().has_complete_data() {
+            // A member that is only behind or cut off must hand out its state, which may be the last copy.
+            return Err(status::read_failed(&self.consensus.refusal()));
         }
         let (view, position) = self.consensus.snapshot_with_position();
         let revision = view.state.revision();

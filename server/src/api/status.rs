@@ -2,7 +2,7 @@
 
 use crate::api::admission::AdmissionError;
 use crate::api::list::ListError;
-use crate::raft::{ProposeError, ReadError};
+use crate::raft::{Consensus, ProposeError, ReadError};
 use fairlead_proto::internal::v1::{Rejection, rejection};
 use fairlead_proto::model::{Invalid, Key};
 use fairlead_proto::mutant::{self, Mutant};
@@ -168,6 +168,12 @@ pub fn proposal_failed(error: &ProposeError) -> Status {
 pub fn storage_full(cause: &str) -> Status {
     let message = format!("storage limit reached: {cause}");
     status(Code::ResourceExhausted, Problem { reason: "StorageFull".into(), message, ..Problem::default() })
+}
+
+/// Returns `denied`, or `UNAVAILABLE` if this member is behind the others and so may lack the caller's roles.
+pub(super) fn denied_unless_behind(consensus: &Consensus, denied: Status) -> Status {
+    let may_lack_roles = denied.code() == Code::PermissionDenied && !consensus.health().allows_stale_reads();
+    if may_lack_roles { read_failed(&consensus.refusal()) } else { denied }
 }
 
 /// Returns the status for a linearizable read that a quorum did not confirm.

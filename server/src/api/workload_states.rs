@@ -27,9 +27,10 @@ impl workload_states_server::WorkloadStates for ClusterService {
             vec![request.namespace.clone()]
         };
         let snapshot = match request.consistency() {
-            Consistency::Local => local,
-            Consistency::Linearizable => self.consensus.read().await.map_err(|error| status::read_failed(&error))?,
+            Consistency::Local => self.consensus.read_stale().await,
+            Consistency::Linearizable => self.consensus.read().await,
         };
+        let snapshot = snapshot.map_err(|error| status::read_failed(&error))?;
         let mut listed = list(&snapshot.state, &namespaces, now_ms());
         // The omitted workloads can be in any namespace.
         if authz::authorize(&snapshot.state, &identity, Verb::Read, "").is_err() {

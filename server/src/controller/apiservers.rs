@@ -1,8 +1,8 @@
 //! Maintains the `kubernetes` Service in the `default` namespace, through which pods find the REST API. Its endpoints
 //! are the servers.
 //!
-//! The leader polls every member once a second. A member that misses two polls, or reports a different term, cannot
-//! reach the quorum and is removed, as kube-apiserver's lease reconciler does after 15 s. The last endpoints are never
+//! The leader polls every member once a second. A member that misses two polls, reports a different term or says that
+//! it does not serve is removed, as kube-apiserver's lease reconciler does after 15 s. The last endpoints are never
 //! removed: if no member responds, it is the leader that is cut off. Servers that run without TLS or listen only on
 //! loopback are not endpoints, and with no endpoints the Service is not created.
 //!
@@ -15,6 +15,7 @@ use crate::machine::ranges::Cidrs;
 use crate::machine::version::APPLICATIONS_VERSION;
 use crate::machine::{State, derive, slices};
 use crate::raft::Consensus;
+use crate::raft::health::{is_serving, member_state};
 use crate::raft::proposer::Proposer;
 use crate::runtime::{beat, starvation};
 use fairlead_proto::convert;
@@ -201,12 +202,12 @@ impl ServerTracker {
 
     /// Records one poll and returns the addresses that should be endpoints.
     ///
-    /// `responses` maps member IDs to their status, or to `None` if they did not respond. A response from another term
-    /// counts as missed.
+    /// `responses` maps member IDs to their status, or to `None` if they did not respond. A response from another term,
+    /// or from a member that does not serve, counts as missed.
     pub fn record_poll(&mut self, term: u64, responses: &BTreeMap<u64, Option<MemberStatus>>) -> BTreeSet<SocketAddr> {
         self.members.retain(|member, _| responses.contains_key(member));
         for (member, response) in responses {
-            let response = response.as_ref().filter(|status| status.term == term);
+            let response = response.as_ref().filter(|status| status.term == term && is_serving(member_state(status)));
             match (response, response.and_then(reachable_address)) {
                 (_, Some(address)) => drop(self.members.insert(*member, (address, 0))),
                 (Some(_), None) => drop(self.members.remove(member)),
@@ -393,6 +394,24 @@ mod tests {
             servers(&[a]),
             "a member that stops serving is removed immediately"
         );
+    }
+
+    #[test]
+    fn only_members_that_serve_are_endpoints() {
+        use fairlead_proto::v1::MemberState::{CatchingUp, CutOff, Failed, NoQuorum, Serving, SlowDisk, Stalled};
+        let (first, second) = ("10.0.0.1:7443", "10.0.0.2:7443");
+        for state in [Serving, SlowDisk, CatchingUp, NoQuorum, CutOff, Stalled, Failed] {
+            let status = |address: &str, state: fairlead_proto::v1::MemberState| {
+                Some(MemberStatus { https_address: address.into(), state: state.into(), ..MemberStatus::default() })
+            };
+            let mut tracker = ServerTracker::default();
+            let mut poll =
+                |state| tracker.record_poll(0, &[(1, status(first, Serving)), (2, status(second, state))].into());
+            poll(Serving);
+            assert_eq!(poll(state), servers(&[first, second]), "one poll is tolerated");
+            let expected = if matches!(state, Serving | SlowDisk) { &[first, second][..] } else { &[first] };
+            assert_eq!(poll(state), servers(expected), "{state:?}");
+        }
     }
 
     #[test]

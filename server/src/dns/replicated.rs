@@ -154,6 +154,10 @@ impl ReplicatedZone {
     pub async fn follow(self: Arc<Self>, consensus: Consensus, cancel: CancellationToken) {
         let mut snapshots = consensus.subscribe();
         let follow = async {
+            // The zone would give stale answers from whichever old state this member starts with or passes through.
+            while consensus.read_stale().await.is_err() {
+                tokio::time::sleep(FOLLOW_INTERVAL).await;
+            }
             loop {
                 let snapshot = snapshots.borrow_and_update().clone();
                 self.advance(snapshot, consensus.fingerprint()).await;

@@ -4,6 +4,7 @@ pub mod prometheus_sd;
 
 use crate::pki::Identity;
 use crate::raft::Consensus;
+use crate::raft::health::{Health, describe_state};
 use crate::runtime;
 use crate::transport::connection_limit::{self, ConnectionLimit};
 use crate::transport::listener::Caller;
@@ -175,24 +176,30 @@ impl HealthQuery {
 type Check = (&'static str, Option<String>);
 
 async fn livez(State(consensus): State<Consensus>, RawQuery(query): RawQuery) -> impl IntoResponse {
-    health_response("livez", vec![check_storage(&consensus)], &HealthQuery::parse(query.as_deref()))
+    let checks = vec![check_storage(&consensus, consensus.health())];
+    health_response("livez", checks, &HealthQuery::parse(query.as_deref()))
 }
 
 async fn readyz(State(consensus): State<Consensus>, RawQuery(query): RawQuery) -> impl IntoResponse {
-    let quorum = consensus.read_within(QUORUM_TIMEOUT).await.err().map(|error| error.to_string());
-    let recovering =
-        consensus.is_rejoining().then(|| "this member lost its data and is recovering it from the cluster".to_owned());
-    let initialized = ("initialized", consensus.initialization_error());
-    health_response(
-        "readyz",
-        vec![check_storage(&consensus), ("data", recovering), ("quorum", quorum), initialized],
-        &HealthQuery::parse(query.as_deref()),
-    )
+    // The member's state is up to a few seconds old, and a rolling restart must not proceed on that.
+    let read_error = consensus.read_within(QUORUM_TIMEOUT).await.err().map(|error| error.to_string());
+    let health = consensus.health();
+    let quorum_fault = health.quorum_fault().map(|state| describe_state("this member", state));
+    let checks = vec![
+        check_storage(&consensus, health),
+        ("data", health.missing_data().map(str::to_owned)),
+        ("quorum", read_error.or(quorum_fault)),
+        ("initialized", consensus.initialization_error()),
+    ];
+    health_response("readyz", checks, &HealthQuery::parse(query.as_deref()))
 }
 
-fn check_storage(consensus: &Consensus) -> Check {
-    let failure = consensus.failure().map(|failure| format!("storage failed: {failure}"));
-    ("storage", failure.or_else(|| consensus.stall_error()))
+fn check_storage(consensus: &Consensus, health: Health) -> Check {
+    let describe = |state| match consensus.failure() {
+        Some(failure) => format!("storage failed: {failure}"),
+        None => describe_state(&consensus.status().name, state),
+    };
+    ("storage", health.storage_fault().map(describe))
 }
 
 /// Builds the response of a health endpoint. The status is 200 if all checks that are not excluded passed.

@@ -8,6 +8,7 @@ use crate::http::reject_anonymous;
 use crate::machine::State;
 use crate::raft::Consensus;
 use crate::transport::listener::Caller;
+use axum::http::StatusCode;
 use axum::response::IntoResponse;
 use axum::routing::get;
 use axum::{Extension, Json, Router};
@@ -65,7 +66,11 @@ pub fn router(discovery: Discovery) -> Router {
     let handler = move |Extension(caller): Extension<Caller>| async move {
         match reject_anonymous(&caller) {
             Some(rejection) => rejection.into_response(),
-            None => Json(discovery.discover().await).into_response(),
+            // Prometheus keeps its targets after an error, but drops those that a response lacks.
+            None => match discovery.consensus.read_stale().await {
+                Ok(_) => Json(discovery.discover().await).into_response(),
+                Err(error) => (StatusCode::SERVICE_UNAVAILABLE, format!("{error}\n")).into_response(),
+            },
         }
     };
     Router::new().route("/sd/prometheus", get(handler))

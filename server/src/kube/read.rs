@@ -29,7 +29,7 @@ impl RestApi {
     pub(super) async fn snapshot(&self, query: &QueryOptions) -> Result<Arc<Snapshot>, Failure> {
         match query.revision {
             ReadRevision::Newest => self.consensus.read().await.map_err(|error| status::read_failed(&error).into()),
-            ReadRevision::Any => Ok(self.consensus.local_snapshot()),
+            ReadRevision::Any => Ok(self.objects.read_stale().await?),
             ReadRevision::At(revision) => Ok(self.objects.wait_for_revision(revision).await?),
         }
     }

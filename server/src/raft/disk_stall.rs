@@ -1,17 +1,20 @@
-//! Detects a disk that has stopped responding, and takes this member out of service until it responds again.
+//! Detects a disk that is slow, or has stopped responding. The latter takes this member out of service.
 //!
 //! A stalled member refuses reads, writes and votes, does not campaign, and no longer acts as the leader. Its
-//! heartbeats stop, so the others elect a successor.
+//! heartbeats stop if the others can elect a successor.
 //!
 //! Invariant: nothing here waits for the disk or for Raft's core loop, which may itself be waiting for the disk.
 
 use crate::raft::Consensus;
+use crate::raft::health::describe_state;
 use crate::runtime::alarms::DISK_STALLED;
 use crate::runtime::beat;
 use crate::runtime::latency::FSYNC;
+use fairlead_proto::v1::MemberState;
 use fairlead_proto::{hangs, simulation};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
+use tokio::time::Instant;
 
 /// How often the calls in flight are examined.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -19,6 +22,8 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 const CHECKS_PER_STALL: u32 = 3;
 /// Pause between probes, which find a stall while nothing is being written.
 const PROBE_INTERVAL: Duration = Duration::from_secs(1);
+/// Time for the pause between two slow calls, during which the disk still counts as slow.
+const SLOW_DISK_MARGIN: Duration = Duration::from_secs(3);
 /// A call that has been in flight for this long is reported as the disk's latency.
 pub(super) const SLOW_CALL: Duration = Duration::from_secs(1);
 
@@ -30,7 +35,8 @@ impl Consensus {
 
     /// Returns the reason to give to a caller while the disk is stalled, and `None` otherwise.
     pub(crate) fn stall_error(&self) -> Option<String> {
-        self.is_stalled().then(|| format!("the disk of {} has stalled; try another server", self.inner.name))
+        self.is_stalled()
+            .then(|| format!("{}; try another server", describe_state(&self.inner.name, MemberState::Stalled)))
     }
 
     /// Returns the median duration of a synced write, or the age of a call in flight that takes much longer.
@@ -56,9 +62,15 @@ impl Consensus {
 
     async fn detect_stalls(&self) {
         let (limit, mut late_checks) = (self.timing().stall_timeout(), 0_u32);
+        let mut slow_until = None;
         loop {
             beat::sleep(CHECK_INTERVAL).await;
-            let age = self.inner.disk.calls.longest();
+            let (age, now) = (self.inner.disk.calls.longest(), Instant::now());
+            if age >= self.timing().slow_disk_timeout() {
+                // The next call of a slow disk takes as long to show that it is slow too.
+                slow_until = Some(now + self.timing().slow_disk_timeout() + SLOW_DISK_MARGIN);
+            }
+            self.inner.failover.is_disk_slow.store(slow_until.is_some_and(|until| now < until), Ordering::Relaxed);
             late_checks = if age >= limit { late_checks.saturating_add(1) } else { 0 };
             let is_stalled = late_checks >= CHECKS_PER_STALL;
             if self.inner.failover.is_stalled.swap(is_stalled, Ordering::Relaxed) != is_stalled {

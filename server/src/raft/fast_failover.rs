@@ -56,6 +56,8 @@ pub(super) struct FailoverState {
     pub(super) is_last_resort: AtomicBool,
     /// Set while this member's disk is stalled.
     pub(super) is_stalled: AtomicBool,
+    /// Set while its disk is too slow for an election.
+    pub(super) is_disk_slow: AtomicBool,
 }
 
 impl Default for FailoverState {
@@ -68,6 +70,7 @@ impl Default for FailoverState {
             held_back_until: Mutex::default(),
             is_last_resort: AtomicBool::new(false),
             is_stalled: AtomicBool::new(false),
+            is_disk_slow: AtomicBool::new(false),
         }
     }
 }

@@ -14,9 +14,12 @@ impl Consensus {
     /// Returns what this member tells the members that ping it.
     pub(super) fn link_report(&self) -> PingResponse {
         let (reachable, unreachable) = self.inner.peers.reachability();
+        let health = self.health();
         PingResponse {
             reachable,
             unreachable,
+            state: health.state().into(),
+            disk_slow: health.is_disk_slow(),
             disk_stalled: self.is_stalled(),
             may_lead: self.may_lead(),
             ..PingResponse::default()
@@ -37,6 +40,11 @@ impl Consensus {
     /// Returns whether member `id` reported a stalled disk in its last response to a ping.
     pub(super) fn is_member_stalled(&self, id: u64) -> bool {
         self.links().reports.get(&id).is_some_and(|report| report.disk_stalled)
+    }
+
+    /// Returns whether member `id` reported a slow or stalled disk in its last response to a ping.
+    pub(super) fn is_member_slow(&self, id: u64) -> bool {
+        self.links().reports.get(&id).is_some_and(|report| report.disk_slow || report.disk_stalled)
     }
 
     /// Returns whether every member answered its last ping.
@@ -94,6 +102,9 @@ impl Consensus {
     fn describe_blockage(&self, blockage: &Blockage) -> String {
         let members = self.inner.peers.members();
         let names: Vec<&str> = blockage.stuck.iter().filter_map(|id| Some(members.get(id)?.name.as_str())).collect();
+        if blockage.stuck.iter().all(|id| self.is_member_slow(*id)) {
+            return format!("writes time out, because the disks of {} take seconds for each", names.join(" and "));
+        }
         format!(
             "no write succeeds, because the link from {} to {} carries heartbeats but has not delivered the next \
              write; check its bandwidth and its MTU, and the disks",

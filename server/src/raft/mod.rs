@@ -18,6 +18,8 @@ mod fast_failover;
 pub mod fence;
 mod forward;
 mod greeting;
+pub(crate) mod health;
+mod health_check;
 mod heartbeat;
 mod heartbeat_stream;
 mod link_monitor;
@@ -33,7 +35,6 @@ pub mod proposer;
 pub(crate) mod rate;
 mod read;
 mod read_stream;
-mod readiness;
 mod rejoin;
 mod replication_progress;
 mod rollback;
@@ -118,8 +119,7 @@ struct Inner {
     drained: Arc<AtomicBool>,
     failover: FailoverState,
     cut_off: Arc<Notify>,
-    /// Whether the last check found this member cut off.
-    is_cut_off: AtomicBool,
+    read_record: Mutex<health::ReadRecord>,
     /// Tracks the members' addresses and data versions.
     greeter: Arc<greeting::Greeter>,
     /// Serializes membership changes.
@@ -204,14 +204,6 @@ impl Consensus {
     /// Returns what is notified while this member receives no changes, so that streams move to another server.
     pub(crate) fn cut_off(&self) -> &Arc<Notify> {
         &self.inner.cut_off
-    }
-
-    pub(crate) fn is_cut_off(&self) -> bool {
-        self.inner.is_cut_off.load(Ordering::Relaxed)
-    }
-
-    pub(crate) fn set_cut_off(&self, is_cut_off: bool) {
-        self.inner.is_cut_off.store(is_cut_off, Ordering::Relaxed);
     }
 
     /// Subscribes to published states. A slow receiver sees only the latest one.
@@ -413,7 +405,7 @@ impl Consensus {
     }
 
     /// Chooses the next leader: the reachable, undrained voter with a working disk and the most up-to-date log. One that
-    /// has lately stepped down comes last.
+    /// has a slow disk or has lately stepped down comes last.
     ///
     /// Returns `None` if this member is not the leader or no other voter qualifies.
     async fn choose_successor(&self) -> Option<u64> {
@@ -427,7 +419,9 @@ impl Consensus {
         let within = SHUTDOWN_TRANSFER_TIMEOUT + 2 * self.round_trip();
         let others = voters.filter(|id| *id != self.inner.id && self.has_responded_within(*id, within));
         let mut others: Vec<u64> = others.filter(|id| !self.is_member_stalled(*id)).collect();
-        others.sort_by_key(|id| std::cmp::Reverse((self.may_member_lead(*id), matched.get(id).copied().flatten())));
+        let fitness =
+            |id: u64| (!self.is_member_slow(id), self.may_member_lead(id), matched.get(&id).copied().flatten());
+        others.sort_by_key(|id| std::cmp::Reverse(fitness(*id)));
         // A drained member would reject the transfer, forcing a slower election.
         let statuses = others.iter().map(|id| async move { (*id, self.fetch_member_status(*id).await) });
         let statuses = futures::future::join_all(statuses).await;

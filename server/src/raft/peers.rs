@@ -351,6 +351,12 @@ impl Peers {
         pinged.partition(|id| peers[id].pings.locked().response.is_some() && !peers[id].data.link.has_failed())
     }
 
+    /// Returns whether some other member said that it serves, in its last response to a ping.
+    pub(super) fn is_any_serving(&self) -> bool {
+        let serves = |report: &PingResponse| super::health::is_serving(report.state());
+        self.read().values().any(|peer| peer.pings.locked().response.as_ref().is_some_and(serves))
+    }
+
     /// Returns what the pings have shown about the other members.
     pub(super) fn links(&self) -> Links {
         let mut links = Links { own_id: self.own_id, ..Links::default() };

@@ -15,6 +15,7 @@ use crate::raft::read_stream::ReadIndexClient;
 use crate::storage::codec;
 use crate::storage::raft_types::{LogId, Vote};
 use fairlead_proto::internal::v1::ReadIndexRequest;
+use fairlead_proto::lock::MutexExt as _;
 use fairlead_proto::mutant::{self, Mutant};
 use openraft::{ReadPolicy, ServerState};
 use std::collections::BTreeSet;
@@ -24,7 +25,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 /// Timeout for a read, including any election that it has to wait for.
-const READ_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for one attempt within a round.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of round trips by which those timeouts grow. A follower's read takes one to the leader and up to two there,
@@ -115,12 +116,13 @@ impl Consensus {
         // A forked state has no revision to hand out until its first entry has started the new history.
         let reached =
             published.wait_for(|published| published.index >= index && !published.snapshot.state.is_history_pending());
-        match timeout_at(deadline, reached).await {
-            Ok(Ok(published)) if published.snapshot.state.revision() >= revision => {
-                return Ok(published.snapshot.clone());
-            }
-            Ok(Ok(_)) => {}
+        let confirmed = match timeout_at(deadline, reached).await {
+            Ok(Ok(published)) => published.snapshot.clone(),
             _ => return Err(ReadError::Behind { applied: self.inner.published.borrow().index, index }),
+        };
+        self.inner.read_record.locked().record_success();
+        if confirmed.state.revision() >= revision {
+            return Ok(confirmed);
         }
         let reached = published.wait_for(|published| published.snapshot.state.revision() >= revision);
         match timeout_at(deadline, reached).await {

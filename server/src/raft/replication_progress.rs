@@ -17,6 +17,8 @@ pub(super) struct Position {
     /// Grows while it receives a large transfer. A new connection starts at zero.
     pub(super) transfer_steps: usize,
     pub(super) misses_pings: bool,
+    /// Its disk is too slow for an election, and would hold up any other leader's entries too.
+    pub(super) has_slow_disk: bool,
 }
 
 #[derive(Default)]
@@ -29,7 +31,8 @@ struct Follower {
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Blockage {
     pub(super) stuck: BTreeSet<u64>,
-    /// Whether the followers that respond could elect one of them. The leader would not vote for their shorter logs.
+    /// Whether the followers that respond and have fast disks could elect one of them. The leader would not vote for
+    /// their shorter logs.
     pub(super) can_be_replaced: bool,
 }
 
@@ -63,7 +66,9 @@ impl ReplicationProgress {
         let (stuck, mut working): (BTreeSet<u64>, _) = self.responding.iter().copied().partition(is_stuck);
         working.insert(leader);
         let is_blocked = !is_quorum(voter_sets, &working) && is_quorum(voter_sets, &(&working | &stuck));
-        is_blocked.then(|| Blockage { stuck, can_be_replaced: is_quorum(voter_sets, &self.responding) })
+        let has_slow_disk = |id: &u64| self.followers.get(id).is_some_and(|follower| follower.position.has_slow_disk);
+        let electorate = self.responding.iter().copied().filter(|id| !has_slow_disk(id)).collect();
+        is_blocked.then(|| Blockage { stuck, can_be_replaced: is_quorum(voter_sets, &electorate) })
     }
 }
 
@@ -80,12 +85,11 @@ mod tests {
     const LAST_INDEX: u64 = 100;
     /// A follower's position at each second, or `None` while it does not respond.
     type Behaviour = fn(u64) -> Option<Position>;
-    const STUCK: Behaviour = |_| Some(Position { matched: Some(7), transfer_steps: 0, misses_pings: false });
-    const CURRENT: Behaviour = |_| Some(Position { matched: Some(LAST_INDEX), transfer_steps: 0, misses_pings: false });
-    const CATCHING_UP: Behaviour =
-        |second| Some(Position { matched: Some(second / 5), transfer_steps: 0, misses_pings: false });
+    const STUCK: Behaviour = |_| Some(Position { matched: Some(7), ..Position::default() });
+    const CURRENT: Behaviour = |_| Some(Position { matched: Some(LAST_INDEX), ..Position::default() });
+    const CATCHING_UP: Behaviour = |second| Some(Position { matched: Some(second / 5), ..Position::default() });
     const RECEIVING: Behaviour =
-        |second| Some(Position { matched: Some(7), transfer_steps: second as usize / 5, misses_pings: false });
+        |second| Some(Position { matched: Some(7), transfer_steps: second as usize / 5, ..Position::default() });
     const DOWN: Behaviour = |_| None;
 
     /// Returns the first second at which leader 0 is blocked, and whether it can be replaced then.
@@ -118,6 +122,14 @@ mod tests {
     }
 
     #[test]
+    fn followers_with_slow_disks_cannot_replace_the_leader() {
+        let slow: Behaviour = |second| Some(Position { has_slow_disk: true, ..STUCK(second)? });
+        assert_eq!(first_blockage(&[slow, slow]), Some((8, false)));
+        assert_eq!(first_blockage(&[slow, STUCK]), Some((8, false)));
+        assert_eq!(first_blockage(&[slow, STUCK, STUCK, STUCK]), Some((8, true)));
+    }
+
+    #[test]
     fn leader_that_cannot_open_connections_is_blocked() {
         let unreachable: Behaviour = |second| Some(Position { misses_pings: true, ..CURRENT(second)? });
         assert_eq!(first_blockage(&[unreachable, unreachable]), Some((7, true)));
@@ -133,7 +145,7 @@ mod tests {
     #[test]
     fn own_reelection_is_no_progress() {
         let forgotten: Behaviour =
-            |second| Some(Position { matched: (second % 4 < 2).then_some(7), transfer_steps: 0, misses_pings: false });
+            |second| Some(Position { matched: (second % 4 < 2).then_some(7), ..Position::default() });
         assert_eq!(first_blockage(&[forgotten, forgotten]), Some((8, true)));
     }
 }

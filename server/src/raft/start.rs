@@ -293,6 +293,7 @@ impl Consensus {
             stop_if_removed(id, peers.clone(), snapshots.clone(), leader.clone(), failure.clone(), cancel.clone());
         tokio::spawn(log_panic("removal monitor", removal));
         let forwarder = Forwarder::new(peers.clone(), published.clone());
+        let read_record = super::health_check::initial_record(id, &snapshots.borrow().state);
         let inner = Inner {
             name: config.name.clone(),
             data_dir: config.data_dir.clone(),
@@ -315,7 +316,7 @@ impl Consensus {
             drained: Arc::default(),
             failover: FailoverState::default(),
             cut_off: Arc::default(),
-            is_cut_off: AtomicBool::new(false),
+            read_record: read_record.into(),
             membership_lock: tokio::sync::Mutex::new(()),
             trace_contexts,
             notifier: crate::runtime::notifier_slot::NotifierSlot::default(),

@@ -5,7 +5,7 @@
 
 use crate::raft::Consensus;
 use crate::raft::drained::LEADERLESS_TIMEOUT;
-use crate::raft::replication_progress::{Blockage, Position, ReplicationProgress};
+use crate::raft::replication_progress::{Blockage, Position, ReplicationProgress, is_quorum};
 use fairlead_proto::lock::MutexExt as _;
 use openraft::async_runtime::WatchReceiver as _;
 use std::collections::BTreeMap;
@@ -46,8 +46,8 @@ impl Consensus {
                 let transfer_steps =
                     self.inner.peers.data_connection(id).map_or(0, |data| data.traffic.resumed_writes());
                 let misses_pings = !self.inner.peers.answers_pings(id);
-                responding
-                    .insert(id, Position { matched: matched.map(|entry| entry.index), transfer_steps, misses_pings });
+                let (matched, has_slow_disk) = (matched.map(|entry| entry.index), self.is_member_slow(id));
+                responding.insert(id, Position { matched, transfer_steps, misses_pings, has_slow_disk });
             }
         }
         progress.observe(&responding, metrics.last_log_index, elapsed);
@@ -57,6 +57,18 @@ impl Consensus {
     pub(super) fn blockage(&self, progress: &ReplicationProgress, limit: Duration) -> Option<Blockage> {
         let stored = self.inner.raft.metrics().borrow_watched().membership_config.clone();
         progress.blockage(self.inner.id, stored.membership().get_joint_config(), limit)
+    }
+
+    /// Returns whether the other voters are a quorum, without those whose disks are too slow for an election.
+    pub(super) fn could_others_elect(&self) -> bool {
+        self.is_fast_quorum(|id| id != self.inner.id)
+    }
+
+    /// Returns whether the `chosen` voters are a quorum, without those whose disks are too slow for an election.
+    pub(super) fn is_fast_quorum(&self, chosen: impl Fn(u64) -> bool) -> bool {
+        let stored = self.inner.raft.metrics().borrow_watched().membership_config.clone();
+        let fast = stored.membership().voter_ids().filter(|id| chosen(*id) && !self.is_member_slow(*id)).collect();
+        is_quorum(stored.membership().get_joint_config(), &fast)
     }
 
     /// Stays silent until another member leads, or has had the time to get elected.

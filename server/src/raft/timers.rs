@@ -60,7 +60,7 @@ impl Consensus {
         (2 * self.round_trip() + 4 * FSYNC.median()).min(2 * self.timing().rpc_timeout())
     }
 
-    /// Runs the timers, and watches the disk and the links, until this member shuts down.
+    /// Runs the timers, and watches the disk, the links and the reads, until this member shuts down.
     pub(super) async fn run_timers(self) {
         let campaign_due = Notify::new();
         tokio::select! {
@@ -72,13 +72,17 @@ impl Consensus {
             () = self.inner.peers.check_data_links() => {}
             () = self.watch_disk() => {}
             () = self.watch_links() => {}
+            () = self.watch_reads() => {}
         }
     }
 
     async fn send_heartbeats(&self) {
         let mut leadership = self.subscribe_leadership();
         while leadership.wait_for(|leader| *leader == Some(self.inner.id)).await.is_ok() {
-            if self.is_leader() && self.inner.raft.trigger().heartbeat().await.is_err() {
+            // A stalled leader falls silent so that another is elected. If none can be, the silence would only cost its
+            // term, and reads would fail until an election succeeds on slow disks.
+            let gives_way = self.is_stalled() && self.could_others_elect();
+            if !gives_way && self.inner.raft.trigger().heartbeat().await.is_err() {
                 return;
             }
             beat::sleep(self.timing().heartbeat_interval()).await;

@@ -94,6 +94,12 @@ impl Timing {
         (10 * self.election_timeout).clamp(Duration::from_secs(5), Duration::from_secs(20))
     }
 
+    /// Returns how long a call to the disk may take before the disk is slow. A vote that waits for it has timed out by
+    /// then.
+    pub(super) fn slow_disk_timeout(self) -> Duration {
+        self.rpc_timeout().clamp(Duration::from_secs(2), self.stall_timeout())
+    }
+
     /// Returns how long a link to a running member must fail to count as broken. This outlasts the time for which the
     /// members disagree about one that has just started or stopped.
     pub(super) fn link_timeout(self) -> Duration {

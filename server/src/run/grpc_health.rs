@@ -1,11 +1,12 @@
 //! The `grpc.health.v1.Health` service.
 //!
-//! The server and its services are `SERVING` once the cluster is initialized, with or without a quorum. Clients and
-//! load balancers stop using a server that is not, and one without a quorum still reports its status and serves stale reads.
-//! The name `readiness` also requires a leader whose writes arrive. Nothing is `SERVING` while the disk is stalled.
+//! The server and its services are `SERVING` while the member has its data and a working disk, with or without a quorum.
+//! Clients and load balancers stop using a server that is not, and one without a quorum still reports its status and
+//! serves stale reads. The name `readiness` is `SERVING` only while the member's state says that it serves.
 
 use crate::api::objects::ObjectsService;
 use crate::raft::Consensus;
+use crate::raft::health::is_serving;
 use crate::runtime::beat;
 use crate::sync::service::NodeSyncService;
 use fairlead_proto::v1::objects_server::ObjectsServer;
@@ -48,13 +49,10 @@ enum Stage {
 }
 
 fn current(consensus: &Consensus) -> Stage {
-    if !consensus.is_initialized() || consensus.is_stalled() {
+    let health = consensus.health();
+    if !health.has_complete_data() || health.storage_fault().is_some() {
         Stage::Unavailable
-    } else if consensus.has_active_leader()
-        && !consensus.is_cut_off()
-        && !consensus.is_rejoining()
-        && consensus.failure().is_none()
-    {
+    } else if is_serving(health.state()) {
         Stage::Ready
     } else {
         Stage::Serving
@@ -62,7 +60,7 @@ fn current(consensus: &Consensus) -> Stage {
 }
 
 async fn report(reporter: &HealthReporter, stage: Stage) {
-    let status = |is_serving| if is_serving { ServingStatus::Serving } else { ServingStatus::NotServing };
+    let status = |is_up| if is_up { ServingStatus::Serving } else { ServingStatus::NotServing };
     for name in ["", <ObjectsServer<ObjectsService> as NamedService>::NAME, <NodeSyncService as NamedService>::NAME] {
         reporter.set_service_status(name, status(stage != Stage::Unavailable)).await;
     }

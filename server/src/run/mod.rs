@@ -43,7 +43,6 @@ use crate::runtime::metrics::RenderMetrics;
 use crate::runtime::open_files::{self, Port};
 use crate::sync::cache_updater;
 use crate::sync::members;
-use crate::sync::quorum_check;
 use crate::sync::service::NodeSyncService;
 use crate::sync::session::Sessions;
 use crate::sync::suspicions;
@@ -216,10 +215,6 @@ fn spawn_sessions(
     tasks.spawn_infallible("delta cache", cache_updater);
     sessions.server.clone_from(&config.name);
     sessions.cluster_domain.clone_from(&config.cluster_domain);
-    tasks.spawn_infallible(
-        "quorum check",
-        quorum_check::monitor(consensus.clone(), sessions.lost.clone(), serving.clone()),
-    );
     sessions.accepts_leave = options.node_failure_detection == NodeFailureDetection::Probe;
     let notify = members::notify_changes(consensus.clone(), sessions.members_changed.clone(), serving.clone());
     tasks.spawn_infallible("member addresses", notify);

@@ -6,7 +6,8 @@ use crate::client::diagnosis::check::topic;
 use crate::client::model::Model;
 use crate::client::model::nodes::NodeReport;
 use crate::client::plural::format_age;
-use fairlead_proto::v1::{Condition, MemberStatus, Node};
+use fairlead_proto::v1::{Condition, MemberState, MemberStatus, Node};
+use fairlead_server::internal::{member_state, state_name};
 use fairlead_server::machine::derive::{AGENT_NOT_RESPONDING, NODE_SHUTDOWN};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -56,7 +57,7 @@ pub(super) fn judge(model: &Model, reports: &[NodeReport<'_>], now_s: i64, overv
         troubles.silent.extend(is_silent.then(|| name.to_owned()));
         troubles.broken.extend((is_silent || has_fault).then(|| name.to_owned()));
 
-        let state = match (outage_state, drain) {
+        let state = match (outage_state.or_else(|| parts.server_trouble()), drain) {
             (Some(state), _) => state,
             _ if has_fault => State::new(Level::Wrong, "failing"),
             (None, Some(drain)) => State::new(Level::Note, drain.describe()),
@@ -117,6 +118,18 @@ impl Parts<'_> {
             (true, true) => Some(Outage::BothDaemons),
             (false, true) => Some(Outage::Agent),
         }
+    }
+
+    /// Returns the state of a host whose server runs but is not well. The servers' findings report the problem.
+    fn server_trouble(&self) -> Option<State> {
+        let state = member_state(self.member?);
+        let level = match state {
+            MemberState::Unspecified | MemberState::Serving => return None,
+            MemberState::CatchingUp => Level::Note,
+            MemberState::SlowDisk | MemberState::NoQuorum | MemberState::CutOff | MemberState::Failed => Level::Warn,
+            MemberState::Stalled => Level::Wrong,
+        };
+        Some(State::new(level, format!("server: {}", state_name(state))))
     }
 
     /// Returns the Node's Ready condition if it is not true.

@@ -9,8 +9,8 @@ use crate::client::verbs::repair;
 use crate::options::GlobalOptions;
 use clap::Subcommand;
 use fairlead_proto::v1::members_client::MembersClient;
-use fairlead_proto::v1::{DrainRequest, MemberChanged, PromoteRequest, RemoveRequest, TransferRequest};
-use fairlead_server::runtime::alarms::is_disk_stalled;
+use fairlead_proto::v1::{DrainRequest, MemberChanged, MemberState, PromoteRequest, RemoveRequest, TransferRequest};
+use fairlead_server::internal::{member_state, state_name};
 use fairlead_server::storage::recover::recover;
 use std::net::{TcpStream, ToSocketAddrs as _};
 use std::path::PathBuf;
@@ -105,11 +105,11 @@ pub async fn member(global: &GlobalOptions, verb: MemberVerb) -> Result<(), Fail
                 } else {
                     "?".into()
                 };
-                let state = match (reachable, member.drained) {
-                    (false, _) => member.error,
-                    _ if is_disk_stalled(&member) => "disk stalled".into(),
-                    (_, true) => "drained".into(),
-                    _ => "ok".into(),
+                let state = match member_state(&member) {
+                    _ if !reachable => member.error,
+                    MemberState::Serving if member.drained => "drained".into(),
+                    MemberState::Serving => "ok".into(),
+                    state => state_name(state).into(),
                 };
                 let id = format!("{:x}", member.id);
                 vec![member.name, id, role.to_owned(), member.peer_address, member.grpc_address, behind, state]

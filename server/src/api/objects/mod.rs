@@ -132,9 +132,10 @@ impl ObjectsService {
     /// Checks whether `identity` may perform a verb on an object, according to this server's local state.
     ///
     /// # Errors
-    /// Returns `UNAUTHENTICATED` or `PERMISSION_DENIED`.
+    /// Returns `UNAUTHENTICATED` or `PERMISSION_DENIED`, or `UNAVAILABLE` while this server is catching up.
     pub fn authorize(&self, identity: &Identity, verb: Verb, key: &Key) -> Result<(), Status> {
-        authz::authorize_object(&self.consensus.local_snapshot().state, identity, verb, key)
+        let authorized = authz::authorize_object(&self.consensus.local_snapshot().state, identity, verb, key);
+        authorized.map_err(|denied| status::denied_unless_behind(&self.consensus, denied))
     }
 
     /// Serves a list request. Also returns the [`ListPermit`], so that the caller can hold it while encoding the
@@ -227,6 +228,10 @@ impl ObjectsService {
         self.consensus.read().await.map_err(|error| status::read_failed(&error))
     }
 
+    pub(crate) async fn read_stale(&self) -> Result<Arc<Snapshot>, Status> {
+        self.consensus.read_stale().await.map_err(|error| status::read_failed(&error))
+    }
+
     pub(in crate::api) async fn read_with_consistency(
         &self,
         consistency: Consistency,
@@ -239,7 +244,7 @@ impl ObjectsService {
                 self.consensus.read_at_least(min_revision).await.map_err(|error| status::read_failed(&error))
             }
             Consistency::Local => {
-                let snapshot = self.consensus.local_snapshot();
+                let snapshot = self.read_stale().await?;
                 if snapshot.state.revision() >= min_revision {
                     return Ok(snapshot);
                 }
@@ -289,11 +294,11 @@ impl ObjectsService {
     /// Returns a snapshot at or after `revision`, waiting briefly if this server has not reached it.
     ///
     /// # Errors
-    /// Returns `DEADLINE_EXCEEDED` if the revision is not reached in time, and `OUT_OF_RANGE` if it belongs to another
-    /// history.
+    /// Returns `DEADLINE_EXCEEDED` if the revision is not reached in time, `OUT_OF_RANGE` if it belongs to another
+    /// history, and `UNAVAILABLE` if this server is behind the others.
     pub async fn wait_for_revision(&self, revision: u64) -> Result<Arc<Snapshot>, Status> {
         self.reject_other_history(revision).await?;
-        let local = self.consensus.local_snapshot();
+        let local = self.read_stale().await?;
         if local.state.revision() >= revision {
             return Ok(local);
         }

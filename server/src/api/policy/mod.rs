@@ -43,7 +43,10 @@ impl ClusterService {
         work: impl FnOnce(&State, MayRead<'_>) -> Result<T, Status> + Send + 'static,
     ) -> Result<Response<T>, Status> {
         let confirmed = tokio::time::timeout(QUORUM_TIMEOUT, self.consensus.read()).await.ok().and_then(Result::ok);
-        let snapshot = confirmed.unwrap_or_else(|| self.consensus.local_snapshot());
+        let snapshot = match confirmed {
+            Some(snapshot) => snapshot,
+            None => self.consensus.read_stale().await.map_err(|error| crate::api::status::read_failed(&error))?,
+        };
         let readable = readable_namespaces(&snapshot.state, &identity)?;
         let may_read = move |namespace: &str| readable.is_empty() || readable.iter().any(|name| name == namespace);
         let joined = spawn_blocking(move || work(&snapshot.state, &may_read)).await;

@@ -5,7 +5,8 @@ use crate::client::diagnosis::check::{Section, backups, clocks, timing, topic};
 use crate::client::diagnosis::findings::Finding;
 use crate::client::plural::counted;
 use crate::options::duration::format_millis;
-use fairlead_proto::v1::{HistoryEvent, MemberStatus, NodeProgress, StatusResponse, TokenStatus};
+use fairlead_proto::v1::{HistoryEvent, MemberState, MemberStatus, NodeProgress, StatusResponse, TokenStatus};
+use fairlead_server::internal::{describe_state, member_state};
 use std::collections::BTreeMap;
 
 /// Number of log entries by which a member may trail the most advanced member without a warning.
@@ -123,6 +124,9 @@ fn check_member(member: &MemberStatus, highest_index: u64) -> Finding {
         return Finding::wrong(format!("{name} is unreachable from the other servers: {error}"), hint)
             .with_topic(topic::MEMBERS);
     }
+    if let Some(finding) = check_member_state(member) {
+        return finding.with_topic(topic::MEMBERS);
+    }
     let lag = highest_index.saturating_sub(*applied_index);
     if lag > MAX_LAG_ENTRIES {
         let hint = "the member is catching up, or its disk or network is too slow; reads from it are delayed until it \
@@ -136,6 +140,28 @@ fn check_member(member: &MemberStatus, highest_index: u64) -> Finding {
     };
     let drained = if member.drained { " (drained from leadership)" } else { "" };
     Finding::ok(format!("{name} {role}{drained}, at index {applied_index} in term {}", member.term))
+}
+
+/// A stalled disk has an alarm, and a missing quorum has a finding of its own.
+fn check_member_state(member: &MemberStatus) -> Option<Finding> {
+    let (name, state) = (&member.name, member_state(member));
+    let text = describe_state(name, state);
+    match state {
+        MemberState::CatchingUp => {
+            Some(Finding::warn(text, "clients use the others meanwhile; if it lasts, look at its disk and its network"))
+        }
+        MemberState::SlowDisk => {
+            Some(Finding::problem(text, format!("look at the storage of {name}, and at what else uses it")))
+        }
+        MemberState::CutOff => {
+            let hint = format!("check the firewalls and the MTU between the leader and {}", member.peer_address);
+            Some(Finding::problem(text, hint))
+        }
+        MemberState::Failed => {
+            Some(Finding::problem(text, format!("run `systemctl status fairlead-server` on {name}")))
+        }
+        MemberState::Unspecified | MemberState::Serving | MemberState::NoQuorum | MemberState::Stalled => None,
+    }
 }
 
 fn check_leader(members: &[MemberStatus]) -> Finding {

@@ -2,8 +2,8 @@
 
 use crate::client::diagnosis::check::topic;
 use crate::client::diagnosis::findings::Finding;
-use fairlead_proto::v1::MemberStatus;
-use fairlead_server::runtime::alarms::is_disk_stalled;
+use fairlead_proto::v1::{MemberState, MemberStatus};
+use fairlead_server::internal::member_state;
 
 /// Number of round trips that the election timeout must cover: a new connection takes three.
 const ROUND_TRIPS_PER_TIMEOUT: u64 = 4;
@@ -24,8 +24,10 @@ pub fn format_micros(micros: u64) -> String {
 /// Returns the findings about the members that report their timing, which older releases do not. No timeout helps
 /// against a stalled disk, which has its own alarm.
 pub fn evaluate(members: &[MemberStatus]) -> Vec<Finding> {
-    let members: Vec<&MemberStatus> =
-        members.iter().filter(|member| member.election_timeout_ms > 0 && !is_disk_stalled(member)).collect();
+    let members: Vec<&MemberStatus> = members
+        .iter()
+        .filter(|member| member.election_timeout_ms > 0 && member_state(member) != MemberState::Stalled)
+        .collect();
     let needed_us = members.iter().map(|member| needed_timeout_us(member)).max().unwrap_or(0);
     // Twice the minimum leaves room for variation.
     let advised_s = needed_us.saturating_mul(2).div_ceil(1_000_000).min(MAX_ELECTION_TIMEOUT_S);

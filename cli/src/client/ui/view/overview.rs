@@ -11,7 +11,8 @@ use crate::client::model::nodes::NodeReport;
 use crate::client::overview::{self, Overview};
 use crate::client::quorum::describe_missing_quorum;
 use crate::client::ui::route::Page;
-use fairlead_proto::v1::{MemberStatus, StatusResponse};
+use fairlead_proto::v1::{MemberState, MemberStatus, StatusResponse};
+use fairlead_server::internal::{member_state, state_name};
 use maud::{Markup, html};
 
 /// Maximum number of notes under the verdict.
@@ -97,15 +98,23 @@ fn health_tile(context: &Context<'_>, page: &Page, title: &str, states: impl Ite
     tile(&html! { a href=(page.path()) { (title) } }, &total, &counts)
 }
 
+/// Returns the name of a member's state with a capital letter, like the other badges.
+fn state_label(state: MemberState) -> String {
+    let (first, rest) = state_name(state).split_at(1);
+    first.to_ascii_uppercase() + rest
+}
+
 fn members(context: &Context<'_>, status: &StatusResponse) -> Markup {
     let is_current = context.model.current_status(context.now).is_some();
     let has_leader = is_current && describe_missing_quorum(status).is_none();
     let row = |member: &MemberStatus| {
+        let state = member_state(member);
         html! {
             tr id={ "member-" (member.name) } {
                 td {
                     @if !is_current { (unknown_badge()) }
                     @else if !member.error.is_empty() { (context.badge(Level::Wrong, "Unreachable")) }
+                    @else if state != MemberState::Serving { (context.badge(Level::Warn, &state_label(state))) }
                     @else { (context.badge(if context.is_live() { Level::Ok } else { Level::Note }, "Reachable")) }
                 }
                 th scope="row" { (member.name) }

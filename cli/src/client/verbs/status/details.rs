@@ -9,7 +9,8 @@ use crate::client::table::Aligner;
 use crate::client::verbs::members::TWO_VOTERS;
 use crate::console::escape_line;
 use crate::options::duration::format_millis;
-use fairlead_proto::v1::{MemberStatus, StatusResponse};
+use fairlead_proto::v1::{MemberState, MemberStatus, StatusResponse};
+use fairlead_server::internal::{member_state, state_name};
 use serde_json::{Value, json};
 
 /// Number of hex digits of the state digest that the table shows.
@@ -50,10 +51,19 @@ fn member_to_json(member: &MemberStatus) -> Value {
         "fsyncMicros": member.fsync_us,
         "heartbeatIntervalMs": member.heartbeat_interval_ms,
         "electionTimeoutMs": member.election_timeout_ms,
+        "state": state_name(member_state(member)),
         "error": member.error,
         "version": member.version,
         "commit": member.commit,
     })
+}
+
+/// Returns why a member is unreachable, or its state unless that is the usual one.
+fn describe_trouble(member: &MemberStatus) -> String {
+    match member_state(member) {
+        MemberState::Unspecified | MemberState::Serving => member.error.clone(),
+        state => state_name(state).to_owned(),
+    }
 }
 
 /// Appends the commit, if it is known, as Semantic Versioning's build metadata.
@@ -97,7 +107,7 @@ pub(super) fn render_table(status: &StatusResponse) -> String {
             format_micros(member.round_trip_us),
             format_micros(member.fsync_us),
             format_build(&member.version, &member.commit),
-            member.error.clone(),
+            describe_trouble(member),
         ]
     }));
     text.push_str(&Aligner::default().render(&rows));
