@@ -46,8 +46,11 @@ impl Consensus {
                 None => Err(ManageError::Refused("no other voter is available to take over leadership".into())),
             };
             if let Err(error) = transferred {
-                self.persist_drained(false).await?;
-                return Err(error);
+                // The cluster may be holding an election now. The flag stays if it cannot be undone.
+                return Err(match self.persist_drained(false).await {
+                    Ok(_) => error,
+                    Err(_) => ManageError::Unavailable(format!("{error}; {} may still be drained", request.name)),
+                });
             }
         }
         let until = if persisted { "until --undo" } else { "until --undo or a restart" };
@@ -72,7 +75,14 @@ impl Consensus {
     /// Enables or disables elections on this member according to [`Consensus::may_lead`].
     pub(super) fn update_election_eligibility(&self) {
         self.inner.failover.is_last_resort.store(false, Ordering::Relaxed);
-        self.inner.raft.runtime_config().elect(self.may_lead());
+        self.update_election_switch();
+    }
+
+    /// Tells openraft whether its own timer may start an election. A leader needs that to end a failed
+    /// [transfer](super::hand_over).
+    pub(super) fn update_election_switch(&self) {
+        let is_working_leader = self.inner.raft.is_leader() && self.has_working_storage();
+        self.inner.raft.runtime_config().elect(self.may_campaign() || is_working_leader);
     }
 
     /// Returns whether this member campaigns when it has no leader.
@@ -135,6 +145,7 @@ impl Consensus {
                 () = beat::sleep(POLL_INTERVAL) => {}
             }
             self.expire_hold_back();
+            self.update_election_switch();
             if !self.avoids_leading() || self.is_rejoining() || !self.has_working_storage() {
                 leaderless = Duration::ZERO;
                 continue;
@@ -149,11 +160,12 @@ impl Consensus {
                     if !is_campaigning && leaderless >= self.last_resort_delay() {
                         tracing::warn!("no other member was elected; campaigning as a last resort");
                         self.inner.failover.is_last_resort.store(true, Ordering::Relaxed);
-                        self.inner.raft.runtime_config().elect(true);
+                        self.update_election_switch();
                     }
                 }
                 Some(leader) if leader == self.inner.id && self.is_drained() => {
                     if let Some(successor) = self.choose_successor().await
+                        && self.is_transfer_promising(successor)
                         && let Err(error) = self.transfer_leadership(successor).await
                     {
                         tracing::debug!(%error, "failed to transfer leadership from this drained member; retrying");

@@ -52,6 +52,8 @@ pub(super) struct FailoverState {
     pub(super) quorum_lost: AtomicBool,
     /// Set after this member has stepped down because it could not commit.
     pub(super) held_back_until: Mutex<Option<tokio::time::Instant>>,
+    /// When this member's last transfer of leadership failed, if it did.
+    pub(super) transfer_failed_at: Mutex<Option<tokio::time::Instant>>,
     /// Set while this member campaigns although it is drained or held back.
     pub(super) is_last_resort: AtomicBool,
     /// Set while this member's disk is stalled.
@@ -68,6 +70,7 @@ impl Default for FailoverState {
             expired_lease: Mutex::default(),
             quorum_lost: AtomicBool::new(false),
             held_back_until: Mutex::default(),
+            transfer_failed_at: Mutex::default(),
             is_last_resort: AtomicBool::new(false),
             is_stalled: AtomicBool::new(false),
             is_disk_slow: AtomicBool::new(false),

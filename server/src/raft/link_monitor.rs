@@ -85,6 +85,7 @@ impl Consensus {
                 && broken.iter().any(|(_, to)| *to == self.inner.id)
                 && self.is_leader_with_quorum(self.timing().election_timeout())
                 && let Some(successor) = links.better_leader(&self.status().voters)
+                && self.is_transfer_promising(successor)
             {
                 tracing::warn!(
                     successor,

@@ -34,7 +34,7 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long to wait for another membership change to finish.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long to wait for an election or a leadership transfer.
-const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
+pub(super) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(3);
 /// How many times to poll a removed member while waiting for it to apply its own removal.
 const REMOVAL_POLL_ATTEMPTS: u32 = 20;
 /// Delay between those polls.
@@ -291,21 +291,6 @@ impl Consensus {
             changed: Some(MemberChanged { message: format!("{name} is now the leader"), leader: name }),
             joined: None,
         })
-    }
-
-    /// Transfers leadership to `successor` and returns the ID of the new leader, which may be a different member.
-    pub(super) async fn transfer_leadership(&self, successor: u64) -> Result<u64, ManageError> {
-        let mut leadership = self.subscribe_leadership();
-        let result = self.inner.raft.trigger().transfer_leader(successor).await;
-        result.map_err(|error| ManageError::Unavailable(error.to_string()))?;
-        let own_id = self.inner.id;
-        let transferred = leadership.wait_for(|leader| leader.is_some_and(|leader| leader != own_id));
-        let leader = timeout(TRANSFER_TIMEOUT + self.election_allowance(), transferred)
-            .await
-            .ok()
-            .and_then(Result::ok)
-            .and_then(|leader| *leader);
-        leader.ok_or_else(|| ManageError::Unavailable("leadership transfer timed out".into()))
     }
 
     /// Requests the status of member `id`. Returns `None` if the request fails or times out.

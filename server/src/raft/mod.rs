@@ -18,6 +18,7 @@ mod fast_failover;
 pub mod fence;
 mod forward;
 mod greeting;
+mod hand_over;
 pub(crate) mod health;
 mod health_check;
 mod heartbeat;

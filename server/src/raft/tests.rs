@@ -19,6 +19,7 @@ use tokio::io::AsyncReadExt as _;
 use tonic::Status;
 
 mod closed_port;
+mod hand_over;
 
 struct StubPeerApi;
 

@@ -28,7 +28,7 @@ async fn firewall(target: SocketAddr, is_open: watch::Receiver<bool>) -> String 
     address
 }
 
-async fn eventually(description: &str, condition: impl Fn() -> bool) {
+pub(super) async fn eventually(description: &str, condition: impl Fn() -> bool) {
     let deadline = std::time::Instant::now() + Duration::from_secs(60);
     while !condition() {
         assert!(std::time::Instant::now() < deadline, "timed out waiting for: {description}");
