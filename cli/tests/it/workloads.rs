@@ -400,6 +400,14 @@ fn node_registers_a_pod_after_users_have_filled_the_storage_quota() {
     cluster.ok(&["get", "pod", "db-n1"], "");
 }
 
+/// Returns the owner that the rejection of a pod with a taken name reports.
+fn existing_owner<T: std::fmt::Debug>(result: Result<T, tonic::Status>) -> String {
+    let status = result.unwrap_err();
+    assert_eq!(status.code(), Code::AlreadyExists, "{status:?}");
+    let problem: fairlead_proto::v1::Problem = prost::Message::decode(status.details()).unwrap();
+    problem.causes.into_iter().find(|cause| cause.reason == "WorkloadOwner").unwrap().message
+}
+
 #[test]
 fn node_can_write_only_its_own_workloads() {
     let cluster = Cluster::start_secure(1, &[]);
@@ -454,11 +462,12 @@ fn node_can_write_only_its_own_workloads() {
         assert_eq!(code(n2.write_pod(forged).await), Code::PermissionDenied);
         // A node does not own user-created pods, even those bound to it.
         assert_eq!(code(n1.delete_pod(delete("web-n1", &uid("web-n1"))).await), Code::PermissionDenied);
-        assert_eq!(code(n1.write_pod(write(workload_pod("web-n1", "n1", |_| {}), "")).await), Code::AlreadyExists);
+        assert_eq!(existing_owner(n1.write_pod(write(workload_pod("web-n1", "n1", |_| {}), "")).await), "");
         let takeover = write(workload_pod("web-n1", "n1", |_| {}), &uid("web-n1"));
         assert_eq!(code(n1.write_pod(takeover).await), Code::PermissionDenied);
 
         assert_eq!(code(n1.write_pod(write(workload_pod("db-n1", "n1", |_| {}), "")).await), Code::Ok);
+        assert_eq!(existing_owner(n1.write_pod(write(workload_pod("db-n1", "n1", |_| {}), "")).await), "n1");
         let db = uid("db-n1");
         let labelled = workload_pod("db-n1", "n1", |pod| {
             pod.metadata.as_mut().unwrap().labels.insert("a".into(), "b".into());

@@ -22,8 +22,8 @@ use fairlead_proto::internal::v1::{Delete, Outcome, Put, command, put, rejection
 use fairlead_proto::model::workload::{self, WorkloadAnnotations};
 use fairlead_proto::model::{DEFAULT_NAMESPACE, Key, ObjectRef};
 use fairlead_proto::v1::{
-    DeletePodRequest, Event, Input, Kind, Object, ObjectMeta, ObjectReference, Pod, Problem, RequestId, TellRequest,
-    WorkloadResponse, WriteOptions, WritePodRequest, input, object, workloads_server,
+    DeletePodRequest, Event, FieldProblem, Input, Kind, Object, ObjectMeta, ObjectReference, Pod, Problem, RequestId,
+    TellRequest, WorkloadResponse, WriteOptions, WritePodRequest, input, object, workloads_server,
 };
 use sha2::{Digest as _, Sha256};
 use std::sync::Arc;
@@ -96,7 +96,13 @@ impl WorkloadsService {
             }
             let random = RandomValues { uid: uuid::Uuid::new_v4().to_string(), suffix: String::new() };
             let put = admission::create(&admitted, random).map_err(admission_failed)?;
-            return outcome_to_response(self.propose(&node, command::Kind::Put(put)).await?);
+            let mut outcome = self.propose(&node, command::Kind::Put(put)).await?;
+            if let Some(rejection) = &mut outcome.rejection
+                && rejection.code() == rejection::Code::AlreadyExists
+            {
+                rejection.causes.push(self.name_owner(&admitted.object.key()).await?);
+            }
+            return outcome_to_response(outcome);
         }
         let key = admitted.object.key();
         let version = self.consensus.local_snapshot().state.machine_version();
@@ -112,6 +118,24 @@ impl WorkloadsService {
         let live = self.get_latest(&key).await?;
         check_ownership(&live, &node, &uid)?;
         outcome_to_response(self.propose(&node, update_command(&admitted, &live, version)?).await?)
+    }
+
+    /// Returns the cause that tells a node whose workload the pod `key` is. The node cannot know that if its view is
+    /// behind, and an earlier write of its own has timed out and then committed.
+    async fn name_owner(&self, key: &Key) -> Result<FieldProblem, Status> {
+        let snapshot = self.consensus.read().await.map_err(|error| status::read_failed(&error))?;
+        let Some(existing) = snapshot.state.get(key) else {
+            return Err(error_status(Code::Aborted, "Conflict", format!("{key} has just been deleted; try again")));
+        };
+        let owner = existing.as_pod().and_then(|pod| {
+            let node = &pod.spec.as_ref()?.node_name;
+            WorkloadAnnotations::from_pod(pod, node).map(|_| node.clone())
+        });
+        Ok(FieldProblem {
+            field: "spec.nodeName".into(),
+            reason: "WorkloadOwner".into(),
+            message: owner.unwrap_or_default(),
+        })
     }
 
     async fn delete(&self, request: DeletePodRequest) -> Result<WorkloadResponse, Status> {

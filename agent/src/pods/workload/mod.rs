@@ -433,7 +433,6 @@ impl WorkloadController {
         let can_write = revision > 0 && self.context.channel.borrow().is_some();
         let mut wait = RECONCILE_INTERVAL;
         if can_write {
-            self.writer.note_view(revision);
             let outcome = self.writer.write(&mut self.context.channel, &self.context.node, plan.ops).await;
             self.marked_uids.extend(outcome.marked);
             self.wait_for_revision(outcome.revision).await;

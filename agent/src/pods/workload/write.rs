@@ -23,8 +23,6 @@ const MAX_CONCURRENT_WRITES: usize = 16;
 const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
 /// Initial and maximum delay before a failed write is retried.
 const BACKOFF: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(30));
-/// A write conflicts with another node's once its backoff has reached this, about 3 s after the first failure.
-const VIEW_LAG: Duration = Duration::from_secs(3);
 /// Maximum number of Events sent per minute.
 const MAX_EVENTS_PER_MINUTE: u32 = 20;
 
@@ -35,8 +33,6 @@ type Connection = watch::Receiver<Option<Channel>>;
 #[derive(Default)]
 pub struct PodWriter {
     failed: BTreeMap<NamespacedName, FailedWrite>,
-    /// The revision of the latest write, until the view has it.
-    unseen_revision: Option<u64>,
     /// The start of the current rate-limit window and the number of Events sent in it.
     event_window: Option<(Instant, u32)>,
     /// The idempotency key of the Event being sent, which its retries share.
@@ -45,7 +41,6 @@ pub struct PodWriter {
 
 struct FailedWrite {
     op: PodOp,
-    code: Code,
     backoff: Duration,
     retry_at: Instant,
     problem: Option<String>,
@@ -93,13 +88,12 @@ impl PodWriter {
             match result {
                 Ok((name, op, Ok(revision))) => {
                     outcome.revision = outcome.revision.max(revision);
-                    self.unseen_revision = Some(outcome.revision);
                     if let PodOp::Mark { uid, .. } = op {
                         outcome.marked.push(uid);
                     }
                     self.failed.remove(&name);
                 }
-                Ok((name, op, Err(status))) => self.record_failure(name, op, &status),
+                Ok((name, op, Err(status))) => self.record_failure(node, name, op, &status),
                 Err(error) => tracing::error!(%error, "pod write task failed"),
             }
         }
@@ -108,36 +102,17 @@ impl PodWriter {
         outcome
     }
 
-    /// Notes the revision of the view from which the next writes are planned.
-    pub(super) fn note_view(&mut self, revision: u64) {
-        self.unseen_revision.take_if(|unseen| *unseen <= revision);
-    }
-
     /// Returns a message for each write that the servers rejected for a non-transient reason.
     pub fn rejections(&self) -> impl Iterator<Item = String> {
         self.failed.values().filter_map(|failed| failed.problem.clone())
     }
 
-    fn record_failure(&mut self, name: NamespacedName, op: PodOp, status: &Status) {
-        // Earlier timeouts do not count as time for the view to catch up, because the last of them may have succeeded.
-        let code = status.code();
-        let is_conflict = matches!(code, Code::AlreadyExists | Code::NotFound);
-        let previous = self.failed.get(&name).filter(|failed| !is_conflict || failed.code == code);
-        let previous_backoff = previous.map_or(Duration::ZERO, |failed| failed.backoff);
+    fn record_failure(&mut self, node: &str, name: NamespacedName, op: PodOp, status: &Status) {
+        let previous_backoff = self.failed.get(&name).map_or(Duration::ZERO, |failed| failed.backoff);
         let backoff = (previous_backoff * 2).clamp(BACKOFF.0, BACKOFF.1);
-        // After a write whose outcome was unknown, only time tells whether the view is behind.
-        let may_be_behind = self.unseen_revision.is_some() || backoff < VIEW_LAG;
-        let problem = match status.code() {
-            Code::AlreadyExists | Code::NotFound if may_be_behind => None,
-            Code::AlreadyExists => Some(format!("pod {name} already exists on another node: rename the workload")),
-            Code::InvalidArgument | Code::PermissionDenied | Code::NotFound | Code::ResourceExhausted => {
-                Some(format!("pod {name}: {}", status.message()))
-            }
-            // A transient failure: no server was reachable, or the outcome is unknown.
-            _ => None,
-        };
+        let problem = describe_rejection(node, &name, &op, status);
         tracing::debug!(%name, code = ?status.code(), message = status.message(), "failed to write a workload's pod; will retry");
-        self.failed.insert(name, FailedWrite { op, code, backoff, retry_at: Instant::now() + backoff, problem });
+        self.failed.insert(name, FailedWrite { op, backoff, retry_at: Instant::now() + backoff, problem });
     }
 
     /// Sends queued problems as Events, up to the per-minute limit.
@@ -171,6 +146,34 @@ impl PodWriter {
             self.event_key = None;
         }
     }
+}
+
+/// Returns what a user must do about a write that `node` failed to make, or `None` if the failure will pass.
+fn describe_rejection(node: &str, name: &NamespacedName, op: &PodOp, status: &Status) -> Option<String> {
+    let as_reported = || Some(format!("pod {name}: {}", status.message()));
+    match status.code() {
+        Code::AlreadyExists => match workload_owner(status).as_deref() {
+            // An earlier write has committed, and the view does not show that yet.
+            Some(owner) if owner == node => None,
+            Some("") => {
+                Some(format!("pod {name} already exists and is no workload: delete it, or rename the workload"))
+            }
+            Some(owner) => Some(format!("pod {name} already exists on the node {owner}: rename the workload")),
+            // Servers up to 0.5.0 name no owner.
+            None => as_reported(),
+        },
+        // The pod is gone, and the view does not show that yet. For any other write, it is the namespace that is missing.
+        Code::NotFound if matches!(op, PodOp::Update { .. }) => None,
+        Code::InvalidArgument | Code::PermissionDenied | Code::NotFound | Code::ResourceExhausted => as_reported(),
+        // No server was reachable, or the outcome is unknown.
+        _ => None,
+    }
+}
+
+/// Returns the node whose workload has the name that a write wanted. It is empty for a pod that a user has created.
+fn workload_owner(status: &Status) -> Option<String> {
+    let problem = Problem::decode(status.details()).ok()?;
+    problem.causes.into_iter().find(|cause| cause.reason == "WorkloadOwner").map(|cause| cause.message)
 }
 
 /// Makes a request over the current connection. If the sync stream leaves that, no response is awaited any longer.
@@ -246,6 +249,7 @@ fn ignore_not_found(deleted: Result<Response<WorkloadResponse>, Status>) -> Resu
 mod tests {
     use super::*;
     use fairlead_proto::model::Invalid;
+    use fairlead_proto::v1::FieldProblem;
 
     #[tokio::test(start_paused = true)]
     async fn request_is_given_up_when_its_connection_is_replaced() {
@@ -260,34 +264,34 @@ mod tests {
         assert_eq!(result.unwrap_err().code(), Code::Unavailable);
     }
 
-    #[test]
-    fn own_write_that_timed_out_is_no_conflict() {
-        let mut writer = PodWriter::default();
-        let mut problems_after = |code, times| {
-            for _ in 0..times {
-                let op = PodOp::Remove { uid: String::new() };
-                writer.record_failure(NamespacedName::new("default", "web"), op, &Status::new(code, ""));
-            }
-            writer.rejections().count()
-        };
-        assert_eq!(problems_after(Code::DeadlineExceeded, 6), 0);
-        assert_eq!(problems_after(Code::AlreadyExists, 1), 0);
-        assert_eq!(problems_after(Code::AlreadyExists, 4), 1);
+    fn describe(op: &PodOp, status: &Status) -> Option<String> {
+        describe_rejection("n1", &NamespacedName::new("default", "web-n1"), op, status)
     }
 
     #[test]
-    fn own_write_that_a_slow_view_lacks_is_no_conflict() {
-        let mut writer = PodWriter { unseen_revision: Some(7), ..PodWriter::default() };
-        let mut problems_at = |revision| {
-            writer.note_view(revision);
-            for _ in 0..10 {
-                let op = PodOp::Remove { uid: String::new() };
-                writer.record_failure(NamespacedName::new("default", "web"), op, &Status::already_exists(""));
-            }
-            writer.rejections().count()
+    fn owner_of_the_existing_pod_decides_whether_a_name_conflicts() {
+        let create = PodOp::Create(Pod::default());
+        let owned_by = |owner: &str| {
+            let cause =
+                FieldProblem { reason: "WorkloadOwner".into(), message: owner.into(), ..FieldProblem::default() };
+            let problem = Problem { causes: vec![cause], ..Problem::default() };
+            describe(&create, &Status::with_details(Code::AlreadyExists, "", problem.encode_to_vec().into()))
         };
-        assert_eq!(problems_at(6), 0);
-        assert_eq!(problems_at(7), 1);
+        assert_eq!(owned_by("n1"), None);
+        assert_eq!(
+            owned_by("b-n1").unwrap(),
+            "pod default/web-n1 already exists on the node b-n1: rename the workload"
+        );
+        assert!(owned_by("").unwrap().contains("is no workload"));
+        let from_old_server = describe(&create, &Status::already_exists("it exists"));
+        assert_eq!(from_old_server.unwrap(), "pod default/web-n1: it exists");
+    }
+
+    #[test]
+    fn missing_namespace_is_a_problem_but_a_deleted_pod_is_not() {
+        let missing = Status::not_found("not found");
+        assert!(describe(&PodOp::Create(Pod::default()), &missing).is_some());
+        assert_eq!(describe(&PodOp::Update { uid: "1".into(), pod: Pod::default() }, &missing), None);
     }
 
     fn rejection(cause: &Invalid) -> Status {
