@@ -155,7 +155,9 @@ fn check_member_state(member: &MemberStatus) -> Option<Finding> {
         }
         MemberState::CutOff => {
             let hint = format!("check the firewalls and the MTU between the leader and {}", member.peer_address);
-            Some(Finding::problem(text, hint))
+            // The alarm, which names the link, is the same problem.
+            let has_alarm = member.alarm_names.iter().any(|alarm| alarm == "peer-link");
+            Some(if has_alarm { Finding::warn(text, hint) } else { Finding::problem(text, hint) })
         }
         MemberState::Failed => {
             Some(Finding::problem(text, format!("run `systemctl status fairlead-server` on {name}")))
