@@ -161,14 +161,19 @@ impl Cluster {
     /// The state is that of the backup. The revision jumps ahead by at least a billion, and all earlier history is
     /// compacted.
     pub fn restore(&mut self, backup: &Path) {
-        self.servers[0].as_mut().unwrap().kill_9();
-        std::fs::remove_dir_all(self.data_dir(0)).unwrap();
+        self.restore_data_dir(0, backup);
+        self.start_all();
+    }
+
+    /// Kills server `index`, and replaces its data with `backup`.
+    pub fn restore_data_dir(&mut self, index: usize, backup: &Path) {
+        self.servers[index].as_mut().unwrap().kill_9();
+        std::fs::remove_dir_all(self.data_dir(index)).unwrap();
         let mut command = Command::new(FAIRLEAD);
-        command.args(["snapshot", "restore"]).arg(backup).args(["--name", &self.names[0]]);
-        command.args(["--initial-cluster", &self.initial_cluster(), "--data-dir"]).arg(self.data_dir(0));
+        command.args(["snapshot", "restore"]).arg(backup).args(["--name", &self.names[index]]);
+        command.args(["--initial-cluster", &self.initial_cluster(), "--data-dir"]).arg(self.data_dir(index));
         let output = run(&mut command, "");
         assert!(output.status.success(), "{}", text(&output.stderr));
-        self.start_all();
     }
 
     /// Writes two kubeconfigs and returns their paths: the administrator's, and one for `bob`, who is a viewer in

@@ -66,6 +66,7 @@ mod servers;
 mod slices;
 mod slow_links;
 mod snapshot;
+mod stale_reads;
 mod standard_grpc;
 mod status;
 mod tokens;
