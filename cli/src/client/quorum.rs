@@ -3,12 +3,16 @@
 //! Invariant: it only adds to the failure's text, so an unknown outcome stays unknown and the exit code stays the same.
 
 use crate::client::failure::Failure;
+use crate::client::plural::list_names;
 use crate::options::GlobalOptions;
-use fairlead_proto::v1::StatusResponse;
+use fairlead_proto::v1::{MemberState, MemberStatus, StatusResponse};
+use fairlead_server::internal::{is_serving, member_state};
 use std::time::Duration;
 
 /// How long a failed command waits for the members' status. A server gives the others one second to respond.
 const STATUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Maximum number of servers named in a sentence.
+const MAX_NAMED: usize = 4;
 const NEXT_STEP: &str = "hint: `fairlead status` shows which servers are down; Services keep working meanwhile";
 const NEXT_STEP_WITHOUT_ROLE: &str =
     "hint: the servers may have no quorum; an administrator can see that with `fairlead status`";
@@ -31,7 +35,28 @@ pub fn describe_missing_quorum(status: &StatusResponse) -> Option<String> {
         return Some(format!("{server} reaches {reachable} of {total} voters and needs {needed}"));
     }
     let has_leader = status.members.iter().any(|member| member.leader);
-    (!has_leader).then(|| format!("{server} reaches {reachable} of {total} voters, but none of them is the leader"))
+    (!has_leader).then(|| {
+        let reason = format!("{server} reaches {reachable} of {total} voters, but none of them is the leader");
+        describe_stalled_disks(status).unwrap_or(reason)
+    })
+}
+
+/// Names the voters whose disks have stalled, if there are any.
+pub fn describe_stalled_disks(status: &StatusResponse) -> Option<String> {
+    let stalled = status.members.iter().filter(|member| member.voter && member_state(member) == MemberState::Stalled);
+    let names: Vec<String> = stalled.map(|member| member.name.clone()).collect();
+    match names.len() {
+        0 => None,
+        1 => Some(format!("the disk of {} has stalled", names[0])),
+        _ => Some(format!("the disks of {} have stalled", list_names(names, MAX_NAMED))),
+    }
+}
+
+/// Returns a member that serves, if the responding server is cut off. Only that server then lacks a quorum.
+pub fn find_better_server(status: &StatusResponse) -> Option<&MemberStatus> {
+    let responding = status.members.iter().find(|member| member.name == status.server)?;
+    let serving = status.members.iter().find(|member| is_serving(member.state()))?;
+    (responding.state() == MemberState::CutOff).then_some(serving)
 }
 
 /// Returns the text of `failure`, between its cause and the next step if the quorum is to blame.
@@ -43,7 +68,7 @@ pub async fn explain(global: &GlobalOptions, failure: &Failure) -> String {
 async fn ask(global: &GlobalOptions) -> Quorum {
     let Ok(session) = global.session() else { return Quorum::NotKnownToBeLost };
     match tokio::time::timeout(STATUS_TIMEOUT, session.servers.status()).await {
-        Ok(Ok(status)) if !status.members.is_empty() => {
+        Ok(Ok(status)) if !status.members.is_empty() && find_better_server(&status).is_none() => {
             describe_missing_quorum(&status).map_or(Quorum::NotKnownToBeLost, Quorum::Lost)
         }
         Ok(Err(failure)) if failure.is_forbidden() => Quorum::Hidden,

@@ -6,6 +6,7 @@ use crate::client::diagnosis::check::topic;
 use crate::client::model::Model;
 use crate::client::model::nodes::NodeReport;
 use crate::client::plural::format_age;
+use crate::client::quorum::find_better_server;
 use fairlead_proto::v1::{Condition, MemberState, MemberStatus, Node};
 use fairlead_server::internal::{member_state, state_name};
 use fairlead_server::machine::derive::{AGENT_NOT_RESPONDING, NODE_SHUTDOWN};
@@ -74,8 +75,13 @@ pub(super) fn judge(model: &Model, reports: &[NodeReport<'_>], now_s: i64, overv
 
 /// Lists the hosts. Only the servers' states are known.
 pub(super) fn list_without_quorum(model: &Model, overview: &mut Overview) {
+    let is_only_cut_off = model.status.as_ref().and_then(find_better_server).is_some();
     for (name, parts) in gather(model, &[]) {
+        let is_stalled = parts.member.is_some_and(|member| member_state(member) == MemberState::Stalled);
         let state = match parts.member {
+            Some(member) if member.error.is_empty() && (is_stalled || is_only_cut_off) => {
+                parts.server_trouble().unwrap_or_else(|| State::new(Level::Ok, "server: serving"))
+            }
             Some(member) if member.error.is_empty() => State::new(Level::Warn, "waiting for a quorum"),
             Some(_) => State::new(Level::Wrong, "unreachable"),
             None => State::new(Level::Note, "unknown"),

@@ -6,6 +6,7 @@ use crate::client::diagnosis::findings::Finding;
 use crate::client::model::Model;
 use crate::client::model::nodes::NodeReport;
 use crate::client::plural::{counted, list_names};
+use crate::client::quorum::{describe_stalled_disks, find_better_server};
 use fairlead_proto::v1::StatusResponse;
 use std::collections::BTreeSet;
 
@@ -47,11 +48,21 @@ pub(super) fn judge(model: &Model, nodes: &[NodeReport<'_>], overview: &mut Over
 }
 
 pub(super) fn explain_missing_quorum(model: &Model, overview: &mut Overview) {
+    if let Some(status) = &model.status
+        && let Some(better) = find_better_server(status)
+    {
+        let text =
+            format!("{} is cut off from the leader, and cannot see the cluster; {} can", status.server, better.name);
+        let next = format!("fairlead status --server {}", better.grpc_address);
+        overview.add(Problem::new(QUORUM_KEY, Level::Wrong, text, next));
+        return;
+    }
     let members = model.status.iter().flat_map(|status| &status.members);
     let voters = members.filter(|member| member.voter);
     let missing: Vec<String> = voters.clone().filter(|it| !it.error.is_empty()).map(|it| it.name.clone()).collect();
     let cause = if missing.len() * 2 < voters.count() {
-        "the servers have elected no leader".to_owned()
+        let stalled = model.status.as_ref().and_then(describe_stalled_disks);
+        stalled.unwrap_or_else(|| "the servers have elected no leader".to_owned())
     } else {
         let verb = if missing.len() == 1 { "does" } else { "do" };
         format!("{} {verb} not respond", list_names(missing, MAX_NAMED))

@@ -184,6 +184,28 @@ fn a_host_whose_server_and_agent_have_just_gone_silent_is_down() {
 }
 
 #[test]
+fn missing_quorum_is_explained_by_the_servers_states() {
+    use fairlead_proto::v1::MemberState::{CutOff, Serving, Stalled, Unspecified};
+    let judge = |states: [fairlead_proto::v1::MemberState; 3]| {
+        let mut cluster = Cluster::new(3);
+        cluster.status().server = "host2".into();
+        for (member, state) in cluster.status().members.iter_mut().zip(states) {
+            (member.leader, member.state) = (false, state.into());
+            member.error = if state == Unspecified { "no response within 1 s".into() } else { String::new() };
+        }
+        super::judge_without_quorum(&cluster.0)
+    };
+    let stalled = judge([Stalled; 3]);
+    assert!(stalled.verdict().contains("no quorum, because the disks of host1"), "{}", stalled.verdict());
+    assert_eq!(stalled.hosts[0].state.text, "server: disk stalled");
+
+    let cut_off = judge([Unspecified, CutOff, Serving]);
+    assert!(cut_off.verdict().contains("host2 is cut off from the leader"), "{}", cut_off.verdict());
+    let states: Vec<&str> = cut_off.hosts.iter().map(|host| host.state.text.as_str()).collect();
+    assert_eq!(states, ["unreachable", "server: cut off", "server: serving"]);
+}
+
+#[test]
 fn another_fault_is_not_hidden_behind_a_dead_host() {
     let mut cluster = Cluster::new(3);
     cluster.silence(3, HOST_UNREACHABLE, 300);

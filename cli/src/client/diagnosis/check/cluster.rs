@@ -4,6 +4,7 @@ use crate::client::diagnosis::check::host::{ClockSkew, check_skew};
 use crate::client::diagnosis::check::{Section, backups, clocks, timing, topic};
 use crate::client::diagnosis::findings::Finding;
 use crate::client::plural::counted;
+use crate::client::quorum::{describe_missing_quorum, describe_stalled_disks, find_better_server};
 use crate::options::duration::format_millis;
 use fairlead_proto::v1::{HistoryEvent, MemberState, MemberStatus, NodeProgress, StatusResponse, TokenStatus};
 use fairlead_server::internal::{describe_state, member_state};
@@ -96,8 +97,14 @@ pub fn evaluate_queries(cluster: &ClusterFacts) -> Vec<Section> {
 fn check_servers(status: &StatusResponse, rechecks: &[StatusResponse]) -> Vec<Finding> {
     let members = &status.members;
     let highest_index = members.iter().map(|member| member.applied_index).max().unwrap_or(0);
+    if let Some(better) = find_better_server(status).filter(|_| describe_missing_quorum(status).is_some()) {
+        // Whoever this server cannot reach may be healthy, and is probably the leader.
+        let text = format!("{} is cut off from the leader, and cannot examine the other servers", status.server);
+        let hint = format!("run `fairlead check --server {}`, which asks {}", better.grpc_address, better.name);
+        return vec![Finding::wrong(text, hint).with_topic(topic::MEMBERS)];
+    }
     let mut findings: Vec<Finding> = members.iter().map(|member| check_member(member, highest_index)).collect();
-    findings.push(check_leader(members));
+    findings.push(check_leader(status));
     findings.extend(check_quorum(members));
     findings.extend(check_digests(status, rechecks));
     findings.extend(check_versions(status));
@@ -166,12 +173,15 @@ fn check_member_state(member: &MemberStatus) -> Option<Finding> {
     }
 }
 
-fn check_leader(members: &[MemberStatus]) -> Finding {
-    let leaders = members.iter().filter(|member| member.leader && member.error.is_empty());
+fn check_leader(status: &StatusResponse) -> Finding {
+    let leaders = status.members.iter().filter(|member| member.leader && member.error.is_empty());
     match leaders.max_by_key(|member| member.term) {
         Some(leader) => Finding::ok(format!("{} is the leader in term {}", leader.name, leader.term)),
         None => {
-            let hint = "writes fail until a majority of the voters can reach each other on port 7401";
+            let hint = match describe_stalled_disks(status) {
+                Some(stalled) => format!("{stalled}; writes fail until a majority of the voters have working disks"),
+                None => "writes fail until a majority of the voters can reach each other on port 7401".to_owned(),
+            };
             Finding::wrong("the cluster has no leader", hint).with_topic(topic::LEADER)
         }
     }
@@ -250,7 +260,11 @@ fn check_clocks(cluster: &ClusterFacts) -> Vec<Finding> {
     let clock = |server: &ServerFacts| match &server.clock {
         Ok(measured) => check_skew("this host's clock", measured),
         Err(error) => {
-            let hint = "check that this host can reach the server on port 7400; other hosts may be unaffected";
+            let member = cluster.status.members.iter().find(|member| member.name == server.name);
+            let hint = match member.map(member_state) {
+                Some(MemberState::Stalled) => "the server refuses requests until its disk responds",
+                _ => "check that this host can reach the server on port 7400; other hosts may be unaffected",
+            };
             Finding::warn(format!("failed to query {} from this host: {error}", server.name), hint)
                 .with_topic(topic::MEMBERS)
         }
