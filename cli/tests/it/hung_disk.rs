@@ -130,6 +130,12 @@ fn leader_stays_while_all_disks_are_slow() {
     assert!(states.contains("slow disk"), "{states:?}");
     std::fs::remove_file(slow_file(&cluster)).unwrap();
     cluster.ok(&["apply", "-f", "-"], &service("after"));
+    eventually("the slow time is forgotten", || {
+        let is_well = |member: &serde_json::Value| {
+            member["state"] == "serving" && member["fsyncMicros"].as_u64().unwrap() < 5_000_000
+        };
+        cluster.status()["members"].as_array()?.iter().all(is_well).then_some(())
+    });
     for name in ["n1", "n2", "n3"] {
         let log = std::fs::read_to_string(cluster.dir.path().join(format!("{name}.log"))).unwrap();
         assert!(!log.contains("stepping down"), "{log}");

@@ -70,7 +70,11 @@ impl Consensus {
                 // The next call of a slow disk takes as long to show that it is slow too.
                 slow_until = Some(now + self.timing().slow_disk_timeout() + SLOW_DISK_MARGIN);
             }
-            self.inner.failover.is_disk_slow.store(slow_until.is_some_and(|until| now < until), Ordering::Relaxed);
+            let is_slow = slow_until.is_some_and(|until| now < until);
+            if self.inner.failover.is_disk_slow.swap(is_slow, Ordering::Relaxed) && !is_slow {
+                // An idle cluster would keep the samples of the slow time, and go on reporting them.
+                FSYNC.clear();
+            }
             late_checks = if age >= limit { late_checks.saturating_add(1) } else { 0 };
             let is_stalled = late_checks >= CHECKS_PER_STALL;
             if self.inner.failover.is_stalled.swap(is_stalled, Ordering::Relaxed) != is_stalled {

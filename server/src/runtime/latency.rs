@@ -26,6 +26,10 @@ impl Latency {
         samples.push_front(sample);
     }
 
+    pub(crate) fn clear(&self) {
+        self.0.locked().clear();
+    }
+
     /// Returns the median, which a single stall does not move, or zero if there is no sample.
     pub(crate) fn median(&self) -> Duration {
         let mut samples: Vec<_> = self.0.locked().iter().copied().collect();

@@ -21,13 +21,13 @@ pub fn format_micros(micros: u64) -> String {
     }
 }
 
-/// Returns the findings about the members that report their timing, which older releases do not. No timeout helps
-/// against a stalled disk, which has its own alarm.
+/// Returns the findings about the members that report their timing, which older releases do not. A disk that is
+/// stalled or takes seconds has its own finding, and a longer timeout is no remedy.
 pub fn evaluate(members: &[MemberStatus]) -> Vec<Finding> {
-    let members: Vec<&MemberStatus> = members
-        .iter()
-        .filter(|member| member.election_timeout_ms > 0 && member_state(member) != MemberState::Stalled)
-        .collect();
+    let has_disk_fault =
+        |member: &MemberStatus| matches!(member_state(member), MemberState::SlowDisk | MemberState::Stalled);
+    let members: Vec<&MemberStatus> =
+        members.iter().filter(|member| member.election_timeout_ms > 0 && !has_disk_fault(member)).collect();
     let needed_us = members.iter().map(|member| needed_timeout_us(member)).max().unwrap_or(0);
     // Twice the minimum leaves room for variation.
     let advised_s = needed_us.saturating_mul(2).div_ceil(1_000_000).min(MAX_ELECTION_TIMEOUT_S);
