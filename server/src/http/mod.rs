@@ -184,6 +184,8 @@ async fn readyz(State(consensus): State<Consensus>, RawQuery(query): RawQuery) -
     // The member's state is up to a few seconds old, and a rolling restart must not proceed on that.
     let read_error = consensus.read_within(QUORUM_TIMEOUT).await.err().map(|error| error.to_string());
     let health = consensus.health();
+    // The check of the storage names the cause.
+    let read_error = read_error.map(|error| if health.storage_fault().is_some() { "reads fail".into() } else { error });
     let quorum_fault = health.quorum_fault().map(|state| describe_state("this member", state));
     let checks = vec![
         check_storage(&consensus, health),

@@ -104,7 +104,10 @@ impl Consensus {
         let members = self.inner.peers.members();
         let names: Vec<&str> = blockage.stuck.iter().filter_map(|id| Some(members.get(id)?.name.as_str())).collect();
         if blockage.stuck.iter().all(|id| self.is_member_slow(*id)) {
-            return format!("writes time out, because the disks of {} take seconds for each", names.join(" and "));
+            return format!(
+                "writes are late or time out, because the disks of {} take seconds for each",
+                names.join(" and ")
+            );
         }
         format!(
             "no write succeeds, because the link from {} to {} carries heartbeats but has not delivered the next \
