@@ -136,7 +136,9 @@ def strict_side_interface(case):
 
     def fixes(*command):
         findings = diagnosis.findings(case.report(*command))
-        return [finding["hint"] for finding in findings if "ReversePathAllowsClients needs" in finding["text"]]
+        # `check` also names the Service as degraded, and refers to `why` there.
+        causes = [finding for finding in findings if not finding["text"].startswith("side is degraded")]
+        return [finding["hint"] for finding in causes if "ReversePathAllowsClients needs" in finding["text"]]
 
     def expect_fixes(name, expected, *command):
         case.eventually(name, lambda: [] if (found := fixes(*command)) == expected else [f"it suggests {found}"])
