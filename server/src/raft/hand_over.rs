@@ -1,7 +1,8 @@
 //! Transfers leadership to another member.
 //!
-//! A leader refuses reads and writes from the start of a transfer. If the successor does not take over, openraft ends
-//! the transfer by an election on the old leader, but only if elections are enabled there.
+//! From the start of a transfer, a leader refuses reads and writes and sends no heartbeats. If the successor does not
+//! take over, another member usually gets elected. If none can, openraft ends the transfer by an election on the old
+//! leader, but only if elections are enabled there.
 //!
 //! Invariant: they are enabled on every leader with a working disk, even on a drained one (see
 //! `Consensus::update_election_switch`). A leader holds no other election.

@@ -26,7 +26,9 @@ async fn drained_leader_takes_writes_again_after_a_failed_transfer() {
     let index = find_leader().unwrap();
     let (leader, successor) = (&members[index], &members[1 - index]);
 
-    // A drained member refuses the transfer. It still hears the leader, so it does not campaign either.
+    // A drained member refuses the transfer. One that has failed still votes, but never campaigns, so only the leader
+    // can end the transfer.
+    successor.inner.failure.send_replace(Some("failed for this test".into()));
     for member in [successor, leader] {
         member.inner.drained.store(true, Ordering::Release);
         member.update_election_eligibility();
