@@ -14,6 +14,8 @@ use std::path::Path;
 const FILE_NAME: &str = "SYNCED";
 /// The length of the mark: the sequence number, and its complement as a check.
 const MARK_BYTES: usize = 16;
+/// How far the halves of a torn mark may differ. A busy server advances by about this much in a second.
+const MAX_TORN_DISTANCE: u64 = 1 << 16;
 
 /// The open mark of one database.
 pub(super) struct SyncMark(File);
@@ -31,7 +33,10 @@ impl SyncMark {
         };
         let (sequence, rest) = bytes.split_first_chunk()?;
         let (sequence, check) = (u64::from_be_bytes(*sequence), u64::from_be_bytes(*rest.first_chunk()?));
-        (sequence == !check).then_some(sequence)
+        // A power cut can tear the write of a mark. One half is then intact, and the old and the new value were both
+        // durable, so the lower half is too. Halves that are far apart have been damaged in another way.
+        let copy = !check;
+        (sequence.abs_diff(copy) <= MAX_TORN_DISTANCE).then_some(sequence.min(copy))
     }
 
     /// Durably replaces the mark of the database in `directory`.
@@ -71,6 +76,24 @@ impl SyncMark {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn torn_mark_is_used_and_is_never_ahead() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join(FILE_NAME);
+        let encode = |sequence| {
+            SyncMark::create(dir.path(), sequence).unwrap();
+            std::fs::read(&path).unwrap()
+        };
+        for (old, new) in [(0x470, 0x473), (0x4ff, 0x500), (0x1_00f0, 0x1_7001)] {
+            let (old_bytes, new_bytes) = (encode(old), encode(new));
+            for cut in 0..=MARK_BYTES {
+                std::fs::write(&path, [&new_bytes[..cut], &old_bytes[cut..]].concat()).unwrap();
+                let read = SyncMark::read(dir.path()).unwrap();
+                assert!((old..=new).contains(&read), "{read:#x} after {cut} bytes of {new:#x}");
+            }
+        }
+    }
 
     #[test]
     fn damaged_mark_counts_as_missing() {
