@@ -230,6 +230,12 @@ impl ZoneData {
             || self.pod_namespaces(address).next().is_some()
     }
 
+    /// Returns whether `address` is a node's own, and not merely in its pod range.
+    pub(crate) fn is_node_address(&self, address: IpAddr) -> bool {
+        let network = IpNet::from(address);
+        self.node_networks.get(&network.prefix_len()).is_some_and(|networks| networks.contains_key(&network))
+    }
+
     /// Returns the name of each Service, as `name.namespace`.
     pub(crate) fn service_names(&self) -> impl Iterator<Item = &str> {
         self.services.keys().map(|name| &**name)

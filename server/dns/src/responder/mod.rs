@@ -168,6 +168,9 @@ impl Responder {
             let options = ReplyOptions { is_authoritative: true, ..options };
             return Step::Reply(self.error(&question, ResponseCode::NXDomain, options));
         }
+        if self.would_rename_host(data, &question, &resolution) && self.may_forward(name, options) {
+            return self.outside(question, options);
+        }
         let overlap = Overlap::of(data, name, &resolution);
         let extended_error = match freshness {
             Freshness::Fresh => None,
@@ -189,6 +192,17 @@ impl Responder {
         }
         let own = (resolution.code(), question.zone_reply(data, &resolution, options));
         self.send_or_yield(own, (question, origin), overlap, options)
+    }
+
+    /// Returns whether a host asks for the name of its own address, and would get one that is made up for an endpoint.
+    /// Programs such as Ansible take that answer for the host's name.
+    fn would_rename_host(&self, data: &ZoneData, question: &Question, resolution: &Resolution<'_>) -> bool {
+        let Found::Ptr(hosts) = &resolution.found else { return false };
+        let Some(address) = reverse::parse_address(&question.query.name) else { return false };
+        let is_made_up = hosts.iter().all(|host| host.endpoint.is_some_and(|endpoint| endpoint.hostname.is_empty()));
+        let is_other_node = || question.client == address && data.is_node_address(address);
+        let is_this_host = || self.clients.is_own_address(question.client) && self.clients.is_own_address(address);
+        is_made_up && (is_other_node() || is_this_host())
     }
 
     fn answer_without_zone(&self, apex: &Name, question: Box<Question>, options: ReplyOptions) -> Step {
