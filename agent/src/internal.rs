@@ -1,5 +1,7 @@
 //! What only Fairlead's own crates need. It is not offered to other programs, and can change in any release.
 
+pub use crate::diagnostics::resolution::comparison::compare_host_resolver;
+pub use crate::diagnostics::resolution::host_name::takes_domain_from_resolv_conf;
 pub use crate::host::ruleset::advice::{Advice, Advisor, display_network};
 pub use crate::host::ruleset::audience::Audience;
 pub use crate::pods::workload::containers::lookup::{FoundContainer, Reach, ReachablePort};

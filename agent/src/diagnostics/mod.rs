@@ -5,6 +5,6 @@
 pub mod connectivity;
 pub mod inspect;
 pub mod queries;
-mod resolution;
+pub(crate) mod resolution;
 
 pub use resolution::is_missing_name;

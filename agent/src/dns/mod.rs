@@ -5,7 +5,7 @@
 //! resolve after a restart without any server. `members` keeps the servers that the stream names, and `server_choice`
 //! finds the fastest of them. `stream` opens a stream, and `hedge` a second one if the first is late. `standby` is a
 //! second process, which answers while no agent does. `container_names` keeps Services and containers of the same name
-//! apart.
+//! apart. `listed_servers` notices when the servers that the host's resolver lists have other upstreams.
 //!
 //! May use `runtime`, `cluster`, `kernel`, `host`, `pods` and `sync`.
 
@@ -13,6 +13,7 @@ pub(crate) mod container_names;
 mod followed_zone;
 mod follower;
 mod hedge;
+mod listed_servers;
 mod members;
 mod receiver;
 mod server_choice;
@@ -85,6 +86,14 @@ impl NodeDns {
             DnsListen::NodeLocal => SocketAddr::from((NODE_LOCAL_ADDRESS, CLIENT_PORT)),
             _ => bound.as_ref().map_or(listen, Listeners::address),
         };
+        let serves_host = options.listen == DnsListen::NodeLocal && config.netns.is_none() && !simulation::is_enabled();
+        if serves_host {
+            let watch = listed_servers::watch(address, config.state_dir.clone());
+            let cancel = cancel.clone();
+            tasks.spawn_infallible("dns-listed-servers", async move {
+                cancel.run_until_cancelled(watch).await;
+            });
+        }
         let (config, options) = (config.clone(), options.clone());
         tasks.spawn("dns", async move {
             loop {

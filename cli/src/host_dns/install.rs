@@ -1,18 +1,23 @@
 //! `dns install`: examines the host, changes it, and undoes the change if it has cost the host a name.
 
-use super::plan::{self, Host, Mode};
+use super::cluster::{self, Cluster};
+use super::plan::{self, Host, Mode, Plan};
+use super::probe::{self, Verdicts};
 use super::render::{self, Settings};
-use super::verify::{self, Baseline};
-use super::{InstallArgs, Report, cluster, inspect_host, lock, probe, run_steps, summarize, upstreams, warn};
+use super::verify::Baseline;
+use super::{InstallArgs, Report, differences, inspect_host, live, lock, run_steps, summarize, upstreams, warn};
 use crate::options::GlobalOptions;
 use fairlead_proto::convert::is_dns1123_label;
 use fairlead_proto::model::DEFAULT_NAMESPACE;
-use fairlead_server_dns::host_resolvers::resolv_conf::DNS_PORT;
-use fairlead_server_dns::host_resolvers::{Protection, leased_servers, own_search_domains};
-use fairlead_server_dns::inspect::{self, Request, WORK_TIME};
+use fairlead_server_dns::host_resolvers::resolv_conf::MAX_NAME_SERVERS;
+use fairlead_server_dns::host_resolvers::{ForwardingVpn, Protection, leased_servers, own_search_domains};
+use fairlead_server_dns::inspect::Request;
+use fairlead_server_dns::internal::Needs;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Duration;
+
+/// The VPN whose `/etc/resolv.conf` never has an `options` line.
+const VPN_WITHOUT_OPTIONS: &str = "Tailscale";
 
 pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow::Result<()> {
     let report = if args.is_part_of_set_up { Report::Nothing } else { Report::EveryStep };
@@ -31,14 +36,15 @@ pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow
     let mode = plan::select_mode(&host, args.mode)?;
     host.uses_tls = uses_tls(&host, mode).await?;
     host.leased = leased_servers(Path::new("/"));
-    let cluster = cluster::discover(global, args.state_dir, args.cluster_domain).await?;
+    host.is_original_working = upstreams::is_undecided_original_working(&host).await;
+    let cluster = cluster::discover(global, args.state_dir.clone(), args.cluster_domain.clone()).await?;
     let own = upstreams::own(&host.files).await;
-    let needs =
-        probe::Needs { upstreams: &own, uses_tls: host.uses_tls, allows_other_upstreams: args.allow_other_upstreams };
-    let name_servers = probe::select_name_servers(&cluster, &needs).await?;
+    let needs = Needs { upstreams: &own, uses_tls: host.uses_tls, allows_other_upstreams: args.allow_other_upstreams };
+    let Verdicts { passed, differing, .. } = find_name_servers(&cluster, &needs).await?;
     let has_chosen_servers = !args.is_part_of_set_up && global.server.iter().any(|server| !server.is_empty());
     let settings = Settings {
-        name_servers,
+        name_servers: passed.into_iter().take(MAX_NAME_SERVERS).collect(),
+        left_out: differing,
         follows_members: cluster.is_node && !has_chosen_servers,
         allows_other_upstreams: args.allow_other_upstreams,
         domain: cluster.domain,
@@ -51,40 +57,74 @@ pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow
     report.line(&format!("name servers: {}", render::join(&settings.name_servers)));
     report.line(&format!("search domains: {}", settings.search_list(&[]).join(" ")));
     plan.warnings.iter().for_each(|warning| warn(warning));
-    let hidden = find_hidden_names(&settings).await;
-    if args.dry_run || plan.steps.is_empty() {
-        hidden.iter().for_each(|(name, addresses)| warn_hidden(name, &render::join(addresses)));
-        run_steps(&plan.steps, args.dry_run, report)?;
-        summarize(&plan.steps, "configured", args.dry_run, report);
-        return Ok(());
+    let vpn = ForwardingVpn::find(Path::new("/"));
+    if settings.ndots.is_some() && vpn.is_some_and(|vpn| vpn.name == VPN_WITHOUT_OPTIONS) {
+        warn(&format!(
+            "--ndots has no effect while {VPN_WITHOUT_OPTIONS} manages /etc/resolv.conf, because it drops options"
+        ));
     }
-    let names = hidden.iter().map(|(name, _)| name.clone()).chain(cluster.server_names).chain(args.verify);
-    let domains = own_search_domains(&host.files, &host.hostname);
-    let mut baseline = Baseline::record(names.chain([host.hostname.clone()]).collect(), &domains).await;
-    for (name, outside) in &hidden {
-        // On a host that is set up already, the look-up has found the Service.
-        let addresses = baseline.take(name).filter(|_| !host.files.is_installed()).map(Vec::from_iter);
-        let addresses = addresses.or_else(|| host.files.is_installed().then(|| outside.clone()));
-        addresses.into_iter().for_each(|addresses| warn_hidden(name, &render::join(&addresses)));
+
+    let all_names = Request::Hidden(settings.namespace.clone());
+    if args.dry_run {
+        let comparison = live::compare(&settings, all_names).await;
+        differences::short_names(&comparison).iter().for_each(|difference| warn(&difference.to_string()));
+        run_steps(&plan.steps, true, report)?;
+    } else {
+        if !plan.steps.is_empty() {
+            let names = [cluster.server_names, args.verify].concat();
+            let baseline = record_baseline(&host, &settings, names).await;
+            apply_or_undo(&host, &plan, &baseline, &own, report).await?;
+        }
+        live::report_differences(&settings, all_names).await;
     }
-    let led_back = upstreams::leading_to_fairlead(&own, false).await;
+    summarize(&plan.steps, "configured", args.dry_run, report);
+    Ok(())
+}
+
+/// Tests the candidates, and warns of those that are left out.
+///
+/// # Errors
+/// Fails if none passes. The error gives the reason and the remedy for each.
+async fn find_name_servers(cluster: &Cluster, needs: &Needs<'_>) -> anyhow::Result<Verdicts> {
+    let verdicts = probe::test_name_servers(cluster, needs).await;
+    if verdicts.passed.is_empty() {
+        anyhow::ensure!(
+            !verdicts.failures.is_empty(),
+            "found no agent and no server address on this host; start the agent, or set --server IP[,IP...]"
+        );
+        anyhow::bail!("no usable name server, so nothing was changed\n  {}", verdicts.failures.join("\n  "));
+    }
+    verdicts.failures.iter().for_each(|failure| warn(&format!("leaving out {failure}")));
+    Ok(verdicts)
+}
+
+/// Looks up `names` and the host's own. Those that a Service is going to take over are left out, and only warned of.
+async fn record_baseline(host: &Host, settings: &Settings, mut names: Vec<String>) -> Baseline {
+    let comparison = live::compare(settings, Request::Hidden(settings.namespace.clone())).await;
+    let clashing = [comparison.hidden_names, comparison.contested_names].concat();
+    names.push(host.hostname.clone());
+    names.retain(|name| !clashing.iter().any(|clash| clash.name == *name));
+    Baseline::record(names, &own_search_domains(&host.files, &host.hostname)).await
+}
+
+/// Carries out the plan, and undoes it if that fails or does harm. `own` has the host's own name servers.
+async fn apply_or_undo(
+    host: &Host,
+    plan: &Plan,
+    baseline: &Baseline,
+    own: &[SocketAddr],
+    report: Report,
+) -> anyhow::Result<()> {
+    let led_back = upstreams::leading_to_fairlead(own, false).await;
     let result = match run_steps(&plan.steps, false, report) {
-        Ok(()) => find_harm(&baseline, &own, &led_back).await,
+        Ok(()) => find_harm(baseline, own, &led_back).await,
         Err(error) => Err(error),
     };
-    if let Err(error) = result {
-        return match run_steps(&plan::undo(&host, &inspect_host()?), false, report) {
-            Ok(()) => Err(error.context("the host's resolver is as it was")),
-            Err(undo) => Err(error.context(format!("{undo:#}; run `fairlead dns uninstall`"))),
-        };
+    let Err(error) = result else { return Ok(()) };
+    match run_steps(&plan::undo(host, &inspect_host()?), false, report) {
+        Ok(()) => Err(error.context("the host's resolver is as it was")),
+        Err(undo) => Err(error.context(format!("{undo:#}; run `fairlead dns uninstall`"))),
     }
-    if (host.has_systemd || mode == Mode::ResolvConf)
-        && !verify::resolves(&format!("ns.dns.{}.", settings.domain)).await
-    {
-        warn("this host's programs do not resolve cluster names; check the hosts line of /etc/nsswitch.conf");
-    }
-    summarize(&plan.steps, "configured", false, report);
-    Ok(())
 }
 
 /// Names the flags of the `earlier` command that this one lacks. They are not kept, because leaving one out is the only
@@ -131,25 +171,6 @@ pub(super) async fn uses_tls(host: &Host, mode: Mode) -> anyhow::Result<bool> {
     let bypasses_resolved = mode == Mode::ResolvConf && host.files.original_resolved_conf().requires_dnssec;
     anyhow::ensure!(!bypasses_resolved, "--mode resolv-conf would bypass the DNSSEC validation of systemd-resolved");
     Ok(protection.uses_tls)
-}
-
-/// Asks the first name server which Services have a short name that resolves outside the cluster too.
-async fn find_hidden_names(settings: &Settings) -> Vec<(String, Vec<std::net::IpAddr>)> {
-    let Some(first) = settings.name_servers.first() else { return Vec::new() };
-    let request = Request::Hidden(settings.namespace.clone());
-    let report = inspect::ask((*first, DNS_PORT).into(), &request, WORK_TIME + Duration::from_secs(1)).await;
-    let report = report.ok().flatten().unwrap_or_default();
-    if report.left_out > 0 {
-        warn(&format!("{} Service names were not compared with this host's own short names", report.left_out));
-    }
-    report.hidden
-}
-
-fn warn_hidden(name: &str, addresses: &str) {
-    warn(&format!(
-        "a Service hides this host's own name {name} ({addresses}); use the full name for that, rename the Service, or \
-         choose another --namespace"
-    ));
 }
 
 /// Fails if a look-up has got worse, or if more of the host's `own` name servers lead to Fairlead than `led_back` before.

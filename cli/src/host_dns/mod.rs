@@ -2,20 +2,25 @@
 //!
 //! - `cluster` finds the cluster domain and the servers, without client credentials.
 //! - `probe` tests Fairlead's name servers before they are listed, and `upstreams` the host's own.
-//! - `render` and `plan` are pure: they turn the host's files into a list of steps.
-//! - `apply` carries out the steps.
-//! - `verify` compares look-ups before and after them.
-//! - `refresh` repeats the set-up after another program has replaced `/etc/resolv.conf`, and `members` after the
-//!   cluster's servers have changed.
+//! - `render`, `side_files` and `plan` are pure: they turn the host's files into a list of steps.
+//! - `apply` carries out the steps, and `generated_file` keeps the host's domain where systemd-resolved writes the file.
+//! - `verify` compares look-ups before and after the steps.
+//! - `live` compares the host's state with what it should be, and `differences` describes the result.
+//! - `refresh` puts the set-up back after another program has replaced `/etc/resolv.conf`, and `repair` brings it in line
+//!   with the host's live state.
 
 mod apply;
 mod cluster;
+pub mod differences;
+mod generated_file;
 mod install;
-mod members;
+mod live;
 mod plan;
 mod probe;
 mod refresh;
 mod render;
+mod repair;
+mod side_files;
 #[cfg(test)]
 mod tests;
 mod upstreams;
@@ -54,12 +59,13 @@ pub enum DnsCommand {
     Install(InstallArgs),
     /// Restore the resolver configuration that this host had before `dns install`
     ///
-    /// If the network's name servers have changed since, the current ones are listed instead.
+    /// If Fairlead has followed the network to other name servers since, those are listed instead.
     Uninstall(UninstallArgs),
-    /// Add Fairlead to /etc/resolv.conf again after another program, such as a DHCP client, has replaced the file
+    /// Repair the set-up after a DHCP lease, a VPN or the cluster's servers have changed
     ///
-    /// The new file's name servers become the upstreams, and its search domains and options are kept. It also replaces
-    /// servers that have left the cluster. On a node, fairlead-dns-refresh.path runs this whenever either changes.
+    /// If another program has replaced /etc/resolv.conf, the new file's name servers become the upstreams, and its search
+    /// domains and options are kept. Servers that have left the cluster or have other upstreams than this host are
+    /// replaced. On a node, fairlead-dns-refresh.path runs this after every such change.
     Refresh,
 }
 

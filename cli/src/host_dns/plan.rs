@@ -4,12 +4,13 @@
 //! that running the command again completes the work.
 
 use super::render::{self, Settings};
+use super::side_files;
 use clap::ValueEnum;
 use fairlead_server_dns::NODE_LOCAL_ADDRESS;
 use fairlead_server_dns::host_resolvers::resolv_conf::{NETWORK_MANAGER, ResolvConf, Server, decode};
 use fairlead_server_dns::host_resolvers::resolved_conf::ResolvedConf;
 use fairlead_server_dns::host_resolvers::{
-    BACKUP, DROP_IN, HostFiles, INSTALLED_COPY, MARKER, NO_ORIGINAL_COMMENT, RESOLV_CONF, ROLE_DROP_IN, is_from_lease,
+    BACKUP, DROP_IN, HostFiles, INSTALLED_COPY, MARKER, NO_ORIGINAL_COMMENT, RESOLV_CONF, ROLE_DROP_IN,
     own_search_domains,
 };
 use std::fmt;
@@ -70,6 +71,8 @@ pub struct Host {
     pub avoids_restart: bool,
     /// The name servers of the newest DHCP lease.
     pub leased: Vec<Server>,
+    /// Whether one of the saved name servers has been seen to respond.
+    pub is_original_working: bool,
     /// The name servers that work today, if they have been looked for.
     pub current_servers: Option<Vec<Server>>,
 }
@@ -232,30 +235,25 @@ pub fn undo(before: &Host, now: &Host) -> Vec<Step> {
     plan.steps
 }
 
-/// Plans `dns refresh`, which has nothing to do unless another program has replaced the installed `/etc/resolv.conf`.
+/// Plans the part of `dns refresh` that needs no name server: it adopts an `/etc/resolv.conf` that another program has put
+/// in place of the installed one.
 ///
 /// # Errors
 /// As for [`select_mode`] and [`install`].
 pub fn refresh(host: &Host) -> anyhow::Result<Plan> {
     let files = &host.files;
-    let replaced = replacement(files).map(|current| without_fairlead(current, files));
-    // Earlier versions recorded no original, or left out its signature. Such a file is written again.
-    let is_signed = files.backup.as_deref().is_some_and(render::has_signature);
-    let is_complete =
-        |copy: &[u8]| render::recorded_original(copy).is_some() && render::has_signature(copy) == is_signed;
-    let is_outdated = |copy: &Vec<u8>| files.resolv_conf.as_ref() == Some(copy) && !is_complete(copy);
-    let outdated = || files.backup.clone().filter(|_| files.installed_copy.as_ref().is_some_and(is_outdated));
-    let (Some(original), Some(settings)) = (replaced.or_else(outdated), Settings::installed(files)) else {
+    let (Some(current), Some(settings)) = (replacement(files), Settings::installed(files)) else {
         return Ok(Plan::default());
     };
+    let original = without_fairlead(current, files);
     if files.links_to_resolved() {
         return install(host, select_mode(host, Mode::Resolved)?, &settings);
     }
     ensure_readable(files, |_| true)?;
     let parsed = ResolvConf::parse_effective(&original);
     ensure_search_fits(&parsed.search_list(&host.hostname), &settings)?;
-    let leased = Some(&*host.leased).filter(|leased| is_from_lease(&parsed.servers, leased));
-    let text = render::resolv_conf(&settings, &original, &host.hostname, leased).into_bytes();
+    let side_files = side_files::observe(&host.files, &host.leased, &parsed);
+    let text = render::resolv_conf(&settings, &original, &host.hostname, &side_files).into_bytes();
     // The copy has the settings, so it is replaced last and never removed.
     let mut plan = Plan::default();
     plan.set_file(BACKUP, files.backup.as_deref(), Some(&original));
@@ -347,9 +345,8 @@ impl Plan {
         let files = &host.files;
         let bytes = files.original_resolv_conf().unwrap_or_default();
         let original = ResolvConf::parse_effective(bytes);
-        let leased = [files.recorded_lease().unwrap_or_default(), host.leased.clone()];
-        let leased = leased.into_iter().find(|leased| is_from_lease(&original.servers, leased));
-        let mut text = render::resolv_conf(settings, bytes, &host.hostname, leased.as_deref());
+        let side_files = side_files::decide(files, &host.leased, &original, host.is_original_working);
+        let mut text = render::resolv_conf(settings, bytes, &host.hostname, &side_files);
         if files.original_resolv_conf().is_none() && !files.is_backup_lost() {
             text += &format!("{NO_ORIGINAL_COMMENT}\n");
         }
@@ -372,13 +369,6 @@ impl Plan {
             self.warnings.push(format!(
                 "{manager} may overwrite /{RESOLV_CONF}, and Service names then stop resolving until `fairlead dns \
                  refresh` runs; unless you already have, {remedy}"
-            ));
-        }
-        if host.resolved.is_some_and(|unit| unit.is_active) && !files.original_resolved_conf().servers.is_empty() {
-            self.warnings.push(format!(
-                "systemd-resolved has its own DNS= setting and ignores /{RESOLV_CONF}, so programs that use \
-                 nss-resolve do not resolve Service names; link the file to /run/systemd/resolve/stub-resolv.conf \
-                 and run this again"
             ));
         }
     }
@@ -413,7 +403,7 @@ impl Plan {
     fn updated_backup(&mut self, host: &Host) -> Option<Vec<u8>> {
         let (files, backup) = (&host.files, host.files.backup.as_deref()?);
         let saved = ResolvConf::parse(backup).servers;
-        let before = HostFiles { network_manager: None, ..files.clone() }.effective_servers(Vec::new);
+        let before = side_files::saved_servers(files);
         let has_changed = |current: &&Vec<Server>| !files.has_no_name_server() && **current != before;
         let Some(current) = host.current_servers.as_ref().filter(has_changed) else { return Some(backup.to_vec()) };
         self.warnings.push(format!(

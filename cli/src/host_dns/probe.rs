@@ -2,8 +2,9 @@
 
 use super::cluster::Cluster;
 use fairlead_server_dns::NODE_LOCAL_ADDRESS;
-use fairlead_server_dns::host_resolvers::resolv_conf::{DNS_PORT, MAX_NAME_SERVERS};
+use fairlead_server_dns::host_resolvers::resolv_conf::DNS_PORT;
 use fairlead_server_dns::inspect::{self, Request, UpstreamInfo};
+use fairlead_server_dns::internal::{Listener, Needs, objection};
 use futures::future::join_all;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
@@ -17,86 +18,55 @@ const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 const SERVER_FAILURE: &str = "Server Failure";
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 
-/// What a name server must do for the host's outside names.
-pub struct Needs<'a> {
-    /// The host's own name servers. Without any, it loses nothing if Fairlead does not forward.
-    pub upstreams: &'a [SocketAddr],
-    /// Whether the host asks a name server over TLS.
-    pub uses_tls: bool,
-    pub allows_other_upstreams: bool,
+/// The results of the tests. A candidate that is in neither list did not work, or did not say what its upstreams are.
+#[derive(Default)]
+pub struct Verdicts {
+    /// The candidates that may be listed: the node-local address, and then the servers in their order.
+    pub passed: Vec<IpAddr>,
+    /// Those that work, but would not give the host its own answers.
+    pub differing: Vec<IpAddr>,
+    /// The reason and the remedy for each candidate that has not passed.
+    pub failures: Vec<String>,
 }
 
-/// A candidate that serves the cluster domain, with its upstreams if it is recent enough to list them.
-type Working = (IpAddr, Option<Vec<UpstreamInfo>>);
-
-/// Returns the first candidates that pass the test: the node-local address, and then the servers.
-///
-/// # Errors
-/// Fails if no candidate passes. The error gives the reason and the remedy for each.
-pub async fn select_name_servers(cluster: &Cluster, needs: &Needs<'_>) -> anyhow::Result<Vec<IpAddr>> {
+/// Tests the node-local address, if this host has it, and the servers.
+pub async fn test_name_servers(cluster: &Cluster, needs: &Needs<'_>) -> Verdicts {
+    let mut verdicts = Verdicts::default();
     // A query to an address that is not this host's would go to the gateway.
     let has_node_local = inspect::is_own_address(NODE_LOCAL_ADDRESS.into());
     if cluster.is_node && !has_node_local {
-        eprintln!(
-            "warning: leaving out {NODE_LOCAL_ADDRESS}: this host does not have the address; start the agent with \
-             --listen-dns auto, and then run this again"
-        );
+        verdicts.failures.push(format!(
+            "{NODE_LOCAL_ADDRESS}: this host does not have the address; start the agent with --listen-dns auto, and \
+             then run this again"
+        ));
     }
     let node_local = has_node_local.then_some(IpAddr::V4(NODE_LOCAL_ADDRESS));
-    let servers = cluster.servers.iter().copied().filter(|server| Some(*server) != node_local);
-    let candidates: Vec<IpAddr> = node_local.into_iter().chain(servers).collect();
-    anyhow::ensure!(
-        !candidates.is_empty(),
-        "found no agent and no server address on this host; start the agent, or set --server IP[,IP...]"
-    );
+    let is_server = |server: &IpAddr| *server != NODE_LOCAL_ADDRESS;
+    let candidates: Vec<IpAddr> =
+        node_local.into_iter().chain(cluster.servers.iter().copied().filter(is_server)).collect();
+
     let needs_recursion = !needs.upstreams.is_empty();
     let tests = candidates.iter().map(|ip| test(SocketAddr::new(*ip, DNS_PORT), &cluster.domain, needs_recursion));
-    let (mut working, mut passed, mut failures) = (Vec::new(), Vec::new(), Vec::new());
-    for (ip, result) in candidates.iter().zip(join_all(tests).await) {
+    let mut working = Vec::new();
+    for (address, result) in candidates.iter().zip(join_all(tests).await) {
         match result {
-            Ok(upstreams) => working.push((*ip, upstreams)),
-            Err(reason) => failures.push(format!("{ip}: {reason}")),
+            Ok(upstreams) => working.push(Listener { address: *address, upstreams }),
+            Err(reason) => verdicts.failures.push(format!("{address}: {reason}")),
         }
     }
     for candidate in &working {
-        match objection(candidate, &working, needs) {
-            None => passed.push(candidate.0),
-            Some(reason) => failures.push(format!("{}: {reason}", candidate.0)),
+        let Some(reason) = objection(candidate, &working, needs) else {
+            verdicts.passed.push(candidate.address);
+            continue;
+        };
+        verdicts.failures.push(format!("{}: {reason}", candidate.address));
+        if candidate.upstreams.is_some() && is_server(&candidate.address) {
+            verdicts.differing.push(candidate.address);
         }
     }
-    anyhow::ensure!(!passed.is_empty(), "no usable name server, so nothing was changed\n  {}", failures.join("\n  "));
-    for failure in failures {
-        eprintln!("warning: leaving out {failure}");
-    }
-    passed.truncate(MAX_NAME_SERVERS);
-    Ok(passed)
-}
-
-/// Returns why the host would not get its own answers from a candidate. musl asks all name servers at once, so that
-/// matters even for the last.
-fn objection((ip, theirs): &Working, all: &[Working], needs: &Needs<'_>) -> Option<String> {
-    let is_local = inspect::is_own_address(*ip);
-    if needs.uses_tls && !(is_local && theirs.iter().flatten().any(|upstream| upstream.uses_tls)) {
-        let remedy = if is_local {
-            "upgrade it, and remove its --dns-upstream"
-        } else {
-            "only an agent on this host can be used"
-        };
-        return Some(format!("this host uses DNS over TLS, and its names would travel in clear text; {remedy}"));
-    }
-    // The first listener on this host has the host's name servers, or the upstreams that its operator has chosen.
-    let first_local = all.iter().find(|(other, _)| inspect::is_own_address(*other));
-    if needs.upstreams.is_empty() || needs.allows_other_upstreams || first_local.is_some_and(|(first, _)| first == ip) {
-        return None;
-    }
-    let remedy = "run an agent on this host, or accept that with --allow-other-upstreams";
-    let remedy = if first_local.is_some() { String::new() } else { format!("; {remedy}") };
-    let Some(mut theirs) = theirs.clone() else { return Some(format!("it is too old to list its upstreams{remedy}")) };
-    let ours = first_local.and_then(|(_, upstreams)| upstreams.clone()).unwrap_or_else(|| {
-        theirs.retain(|upstream| upstream.zone.is_none());
-        needs.upstreams.iter().copied().map(UpstreamInfo::local).collect()
-    });
-    inspect::difference(&ours, *ip, &theirs).map(|reason| format!("{reason}{remedy}"))
+    // The order of preference is another on each host, and is not worth a change of its files.
+    verdicts.differing.sort_unstable();
+    verdicts
 }
 
 /// Tests one name server, and returns its upstreams. The error says what is wrong and what to do about it.

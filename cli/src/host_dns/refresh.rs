@@ -1,17 +1,22 @@
-//! `dns refresh`: puts the set-up back after another program has replaced `/etc/resolv.conf`.
+//! `dns refresh`: puts the set-up back after another program has replaced `/etc/resolv.conf`, and then repairs it.
 //!
-//! It needs no name server, because at boot there may be none yet. As a unit it stays for a while, because systemd
-//! does not report changes while it runs. A program that undoes every change is answered more and more slowly.
+//! The first part needs no name server, because at boot there may be none yet. As a unit it stays for a while, because
+//! systemd does not report changes while it runs. A program that undoes every change is answered more and more slowly.
 
 use super::plan::{self, Mode, Step};
-use super::{LOCK, Report, inspect_host, install, lock, members, read_files, run_steps, summarize, upstreams, warn};
+use super::render::Settings;
+use super::{
+    LOCK, Report, generated_file, inspect_host, install, live, lock, read_files, repair, run_steps, summarize,
+    upstreams, warn,
+};
 use crate::options::GlobalOptions;
 use crate::system::lock::Lock;
 use crate::system::notify::notify_ready;
 use fairlead_server_dns::host_resolvers::{BACKUP, ForwardingVpn, MARKER, RESOLV_CONF, leased_servers};
+use fairlead_server_dns::inspect::Request;
 use std::path::Path;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
 /// A replacement within this time after a refresh may be a reaction to it.
 const WATCH_TIME: Duration = Duration::from_secs(15);
@@ -31,28 +36,45 @@ pub(super) async fn run(global: &GlobalOptions) -> anyhow::Result<()> {
     // The boot waits only for the first one.
     let is_unit = std::env::var_os("NOTIFY_SOCKET").is_some();
     notify_ready().await;
-    let left_alone = first?;
-    let follow_members = async || {
-        if let Err(error) = members::follow(global).await {
-            warn(&format!("the listed servers stay as they are: {error:#}"));
-        }
-    };
-    if !is_unit {
-        follow_members().await;
-        return Ok(());
+    let mut refreshed = first?;
+    if is_unit {
+        answer_replacements(global, refreshed.left_alone).await?;
+        // A replacement since the last look at the file would be lost, because systemd has not reported it.
+        return refresh().await.map(drop);
     }
-    let ((), watched) = tokio::join!(follow_members(), answer_replacements(left_alone));
-    watched?;
-    // A new server has had time to start, and systemd has reported no change since this began.
-    follow_members().await;
-    refresh().await.map(drop)
+    refreshed.steps.extend(repair_set_up(global).await);
+    report_differences().await;
+    summarize(&refreshed.steps, "configured", false, Report::EveryStep);
+    Ok(())
 }
 
-/// Refreshes the file until it has stayed as it is for a while.
-async fn answer_replacements(mut left_alone: Option<Vec<u8>>) -> anyhow::Result<()> {
+/// Returns the steps that the repair has taken. The set-up keeps working if it fails.
+async fn repair_set_up(global: &GlobalOptions) -> Vec<Step> {
+    repair::run(global).await.unwrap_or_else(|error| {
+        warn(&format!("the set-up stays as it is: {error:#}"));
+        Vec::new()
+    })
+}
+
+async fn report_differences() {
+    if let Some(settings) = Settings::installed(&read_files()) {
+        // A lease can change on all nodes at once, so each looks up only a share of the Services' names.
+        live::report_differences(&settings, Request::HiddenSample(settings.namespace.clone())).await;
+    }
+}
+
+/// Refreshes the file and repairs the set-up, until the file has stayed as it is for a while.
+async fn answer_replacements(global: &GlobalOptions, mut left_alone: Option<Vec<u8>>) -> anyhow::Result<()> {
     for repetition in 1.. {
-        if !is_replaced_soon(left_alone.as_deref()).await {
-            break;
+        let settle = async {
+            tokio::join!(repair_set_up(global), sleep(WATCH_TIME));
+            // By now a new server has had time to start, and the servers have got the same lease as this host.
+            repair_set_up(global).await;
+            report_differences().await;
+        };
+        tokio::select! {
+            () = settle => break,
+            () = wait_for_replacement(left_alone.as_deref()) => {}
         }
         let delay = delay_before(repetition);
         if !delay.is_zero() {
@@ -63,15 +85,25 @@ async fn answer_replacements(mut left_alone: Option<Vec<u8>>) -> anyhow::Result<
             ));
             sleep(delay).await;
         }
-        left_alone = refresh().await?;
+        left_alone = refresh().await?.left_alone;
     }
     Ok(())
 }
 
-/// Returns the content of a replacement that must stay.
-async fn refresh() -> anyhow::Result<Option<Vec<u8>>> {
+/// What [`refresh`] has done.
+#[derive(Default)]
+struct Refreshed {
+    steps: Vec<Step>,
+    /// The content of a replacement that must stay.
+    left_alone: Option<Vec<u8>>,
+}
+
+async fn refresh() -> anyhow::Result<Refreshed> {
     let _lock = lock().await?;
     return_file_to_vpn()?;
+    if let Err(error) = generated_file::keep_own_domain(&read_files()) {
+        warn(&format!("failed to add the host's domain to /{RESOLV_CONF}: {error}"));
+    }
     for _ in 0..IMMEDIATE_REFRESHES {
         let files = read_files();
         if let Some(replacement) = plan::replacement(&files) {
@@ -80,16 +112,15 @@ async fn refresh() -> anyhow::Result<Option<Vec<u8>>> {
                 let reason =
                     if is_suspended { "the DNS standby has failed" } else { "its name server forwards to Fairlead" };
                 warn(&format!("/{RESOLV_CONF} is left as it is, because {reason}"));
-                summarize(&[], "configured", false, Report::EveryStep);
-                return Ok(Some(replacement.to_vec()));
+                return Ok(Refreshed { steps: Vec::new(), left_alone: Some(replacement.to_vec()) });
             }
         }
-        if try_refresh().await? {
-            return Ok(None);
+        if let Some(steps) = try_refresh().await? {
+            return Ok(Refreshed { steps, left_alone: None });
         }
     }
     warn(&format!("another program is still writing /{RESOLV_CONF}"));
-    Ok(None)
+    Ok(Refreshed::default())
 }
 
 /// Version 0.4.0 took the file of a [`ForwardingVpn`] for the host's original. This puts it back.
@@ -109,8 +140,8 @@ fn return_file_to_vpn() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Returns `false` if the file has changed since it was read, and was therefore left alone.
-async fn try_refresh() -> anyhow::Result<bool> {
+/// Returns the steps, or `None` if the file has changed since it was read, and was therefore left alone.
+async fn try_refresh() -> anyhow::Result<Option<Vec<Step>>> {
     let mut host = inspect_host()?;
     host.leased = leased_servers(Path::new("/"));
     if plan::replacement(&host.files).is_some() && host.files.links_to_resolved() {
@@ -123,23 +154,24 @@ async fn try_refresh() -> anyhow::Result<bool> {
         // The steps before this one wait for the disk, which gives a DHCP client time to write again.
         let is_overwrite = matches!(step, Step::Write(RESOLV_CONF, _));
         if is_overwrite && read_files().resolv_conf != host.files.resolv_conf {
-            return Ok(false);
+            return Ok(None);
         }
         run_steps(std::slice::from_ref(step), false, Report::EveryStep)?;
     }
-    summarize(&plan.steps, "configured", false, Report::EveryStep);
-    Ok(true)
+    Ok(Some(plan.steps))
 }
 
-async fn is_replaced_soon(left_alone: Option<&[u8]>) -> bool {
-    let deadline = Instant::now() + WATCH_TIME;
-    while Instant::now() < deadline {
+/// Returns once another program has replaced the file with anything but `left_alone`.
+async fn wait_for_replacement(left_alone: Option<&[u8]>) {
+    loop {
         sleep(POLL_INTERVAL).await;
-        if plan::replacement(&read_files()).is_some_and(|current| Some(current) != left_alone) {
-            return true;
+        let files = read_files();
+        if plan::replacement(&files).is_some_and(|current| Some(current) != left_alone) {
+            return;
         }
+        // `refresh` reports an error, which would otherwise repeat ten times a second.
+        let _ = generated_file::keep_own_domain(&files);
     }
-    false
 }
 
 /// Returns how long to wait before answering the given number of replacements in a row.

@@ -1,8 +1,11 @@
 //! Tests the host's own name servers: whether they exist, lead back to Fairlead, or still work.
 
+use super::plan::{self, Host};
+use super::side_files;
 use fairlead_server_dns::host_resolvers::resolv_conf::{DNS_PORT, ResolvConf, Server};
-use fairlead_server_dns::host_resolvers::{self, HostFiles, leased_servers};
+use fairlead_server_dns::host_resolvers::{self, HostFiles, leased_servers, own_search_domains};
 use fairlead_server_dns::inspect::{self, Request};
+use fairlead_server_dns::internal::NetworkManagerList;
 use futures::future::join_all;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -16,7 +19,7 @@ const LOCAL_TIME_LIMIT: Duration = Duration::from_secs(1);
 const FORWARDER_TIME_LIMIT: Duration = Duration::from_millis(300);
 /// dnsmasq without inotify looks at resolv.conf once a second.
 const RELOAD_TIME: Duration = Duration::from_millis(1_200);
-/// Files in which an administrator or other programs keep the network's current name servers.
+/// Files that may have the network's name servers. They are the last resort for a host without a saved original.
 const RESOLV_CONF_COPIES: [&str; 4] = [
     "/etc/resolv.conf",
     "/run/NetworkManager/no-stub-resolv.conf",
@@ -64,6 +67,13 @@ pub async fn leading_to_fairlead(servers: &[SocketAddr], after_change: bool) -> 
     local.into_iter().zip(results).filter_map(|(server, leads)| leads.then_some(server)).collect()
 }
 
+/// Returns whether it is undecided if NetworkManager's list counts, and one of the saved name servers responds.
+pub async fn is_undecided_original_working(host: &Host) -> bool {
+    let domains = own_search_domains(&host.files, &host.hostname);
+    NetworkManagerList::recorded(&host.files) == NetworkManagerList::Undecided
+        && any_works(&side_files::saved_servers(&host.files), &domains).await
+}
+
 /// The name servers for `/etc/resolv.conf` after the removal.
 pub enum Current {
     /// The saved ones, or those that have replaced them on the network.
@@ -72,15 +82,26 @@ pub enum Current {
     NoneWorks,
 }
 
-/// Finds name servers that work today: the host's own, or else those that DHCP, other programs or Fairlead know.
+/// Finds name servers that work today: the host's own, or else those that Fairlead has used in their place. Those that
+/// only another program lists could lack the host's names, so they never replace a saved original.
 pub async fn current(files: &HostFiles, domains: &[String]) -> Current {
     let leased = leased_servers(Path::new("/"));
     let fairlead = files.fairlead_addresses();
-    let own = files.effective_servers(|| leased.clone());
+    let is_undecided = NetworkManagerList::recorded(files) == NetworkManagerList::Undecided;
+    let own = if is_undecided { side_files::saved_servers(files) } else { files.effective_servers(|| leased.clone()) };
     if files.has_no_name_server() || any_works(&own, domains).await {
         return Current::Working(own);
     }
-    let copies = RESOLV_CONF_COPIES.map(|path| ResolvConf::parse(&std::fs::read(path).unwrap_or_default()).servers);
+
+    let mut candidates = Vec::new();
+    if is_undecided {
+        candidates.push(ResolvConf::parse(files.network_manager.as_deref().unwrap_or_default()).servers);
+    }
+    if files.is_backup_lost() || plan::is_copy_of_set_up(files) {
+        let read = |path: &str| ResolvConf::parse(&std::fs::read(path).unwrap_or_default()).servers;
+        candidates.push(leased);
+        candidates.extend(RESOLV_CONF_COPIES.map(read));
+    }
     let forwarded = async |listener: &std::net::IpAddr| {
         let report = inspect::ask((*listener, DNS_PORT).into(), &Request::List, LOCAL_TIME_LIMIT).await.ok()??;
         let is_usable = |upstream: &&inspect::UpstreamInfo| upstream.zone.is_none() && !upstream.uses_tls;
@@ -89,8 +110,8 @@ pub async fn current(files: &HostFiles, domains: &[String]) -> Current {
     };
     let listeners =
         fairlead.iter().filter(|ip| **ip != fairlead_server_dns::NODE_LOCAL_ADDRESS || inspect::is_own_address(**ip));
-    let forwarded = join_all(listeners.map(forwarded)).await.into_iter().flatten();
-    for mut servers in [leased].into_iter().chain(copies).chain(forwarded) {
+    candidates.extend(join_all(listeners.map(forwarded)).await.into_iter().flatten());
+    for mut servers in candidates {
         servers
             .retain(|server| server.port == DNS_PORT && !fairlead.contains(&server.ip) && !server.is_resolved_stub());
         if servers != own && any_works(&servers, domains).await {

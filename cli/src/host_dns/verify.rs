@@ -51,14 +51,6 @@ impl Baseline {
         Self(names.into_iter().zip(outcomes).filter(|(_, outcome)| !matches!(outcome, Outcome::Failed(_))).collect())
     }
 
-    /// Removes `name` from the comparison, and returns its addresses if it had any.
-    pub fn take(&mut self, name: &str) -> Option<BTreeSet<IpAddr>> {
-        match self.0.remove(name)? {
-            Outcome::Found(addresses) => Some(addresses),
-            _ => None,
-        }
-    }
-
     /// Repeats the look-ups, and describes each that has got worse.
     pub async fn compare(&self) -> Vec<String> {
         let compare = async |(name, before): (&String, &Outcome)| {
@@ -73,11 +65,6 @@ impl Baseline {
         };
         join_all(self.0.iter().map(compare)).await.into_iter().flatten().collect()
     }
-}
-
-/// Returns whether the host's programs can resolve `name`.
-pub async fn resolves(name: &str) -> bool {
-    matches!(look_up(name, TIME_BEFORE).await, Outcome::Found(_))
 }
 
 /// glibc notices a changed resolv.conf at the next call.

@@ -6,9 +6,12 @@
 mod dhcp;
 mod files;
 mod links;
+pub(crate) mod network_manager;
 mod original;
+pub(crate) mod own_domain;
 mod policy;
 mod reader;
+pub(crate) mod records;
 pub mod resolv_conf;
 pub mod resolved_conf;
 mod scopes;
@@ -26,6 +29,7 @@ pub(crate) use reader::PolicyReader;
 pub use vpn::ForwardingVpn;
 
 use crate::NODE_LOCAL_ADDRESS;
+use network_manager::NetworkManagerList;
 use resolv_conf::{MAX_NAME_SERVERS, ResolvConf, Server};
 use resolved_conf::ResolvedConf;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -249,9 +253,11 @@ impl HostFiles {
             // systemd-resolved stops listing its FallbackDNS servers once it has Fairlead's.
             sources.push(self.recorded_fallback().unwrap_or_default());
         } else {
-            // NetworkManager keeps its own copy current even when it may no longer write /etc/resolv.conf.
-            if self.is_resolv_conf_installed() && original.manager == Some(resolv_conf::NETWORK_MANAGER) {
-                sources.push(parse(self.network_manager.as_deref()).servers);
+            let managed = parse(self.network_manager.as_deref()).servers;
+            match NetworkManagerList::recorded(self) {
+                NetworkManagerList::Followed => sources.push(managed),
+                NetworkManagerList::Undecided => sources.push([original.servers.clone(), managed].concat()),
+                NetworkManagerList::Ignored => {}
             }
             sources.push(original.servers);
             // A program that rewrites the file may have kept only Fairlead's addresses.

@@ -28,6 +28,8 @@ mod fixtures;
 pub mod forward;
 pub mod host_resolvers;
 pub mod inspect;
+#[doc(hidden)]
+pub mod internal;
 mod listen;
 mod lookup;
 pub mod message;

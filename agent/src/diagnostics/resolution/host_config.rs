@@ -45,9 +45,14 @@ impl HostConfig {
         self.name_servers.iter().any(is_node_local)
     }
 
+    /// Returns the search domain in which Services' short names resolve, such as `default.svc.cluster.local`.
+    pub(super) fn service_domain(&self) -> Option<&str> {
+        self.search.iter().find(|entry| entry.contains(".svc.")).map(String::as_str)
+    }
+
     /// Returns the namespace in which short names resolve.
     pub(super) fn search_namespace(&self) -> Option<&str> {
-        self.search.iter().find_map(|entry| entry.split_once(".svc.")).map(|(namespace, _)| namespace)
+        self.service_domain()?.split('.').next()
     }
 
     /// Returns whether `domain` is in the search list.

@@ -22,6 +22,18 @@ pub fn is_missing_name(error: &io::Error) -> bool {
     NO_ADDRESS_MESSAGES.iter().any(|message| error.to_string().contains(message))
 }
 
+/// Looks up `name`, unless `deadline` has passed. Returns `None` if there is no result by then.
+pub(super) fn look_up_until(name: &str, deadline: Instant) -> Option<NameLookup> {
+    let lookup = (Instant::now() < deadline).then(|| PendingLookup::start(name.to_owned()).wait(deadline))?;
+    let has_result = !matches!(lookup.outcome(), LookupOutcome::NoResponse | LookupOutcome::NotExamined);
+    has_result.then_some(lookup)
+}
+
+/// Returns the addresses that `name` resolves to by `deadline`.
+pub(super) fn addresses_of(name: &str, deadline: Instant) -> Vec<String> {
+    look_up_until(name, deadline).unwrap_or_default().addresses
+}
+
 /// A look-up in progress.
 pub(super) struct PendingLookup {
     name: String,

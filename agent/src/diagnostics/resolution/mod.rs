@@ -5,13 +5,15 @@
 //!
 //! Invariant: cluster names are sent to the host's resolver only if it is configured to use node-local DNS.
 
+mod clashes;
+pub(crate) mod comparison;
 mod host_config;
+pub(crate) mod host_name;
 mod host_resolver;
 mod listener;
-mod outside;
 
+pub(super) use comparison::examine;
 pub use host_resolver::is_missing_name;
-pub(super) use outside::examine;
 
 use fairlead_proto::v1::{LookupOutcome, LookupResolver, NameLookup, ResolveAnswer, ResolveQuery};
 use fairlead_server_dns::host_resolvers::HostFiles;

@@ -153,7 +153,7 @@ fn transport(level: Level, name: Option<String>) -> Transport {
 }
 
 /// Returns the search domains that the set-up has added.
-fn cluster_domains(files: &HostFiles) -> Vec<String> {
+pub(super) fn cluster_domains(files: &HostFiles) -> Vec<String> {
     let mut domains = match files.resolved_config(DROP_IN) {
         Some(drop_in) => ResolvedConf::parse([drop_in]).domains,
         None => ResolvConf::parse(files.installed_copy.as_deref().unwrap_or_default()).search.unwrap_or_default(),

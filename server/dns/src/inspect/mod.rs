@@ -4,6 +4,7 @@
 //! path of real queries, and are answered only for trusted clients. A listener never forwards them, so a name server that
 //! answers one leads to Fairlead.
 
+pub(crate) mod listed;
 mod site;
 pub(crate) mod wire;
 
@@ -45,6 +46,8 @@ pub struct Report {
     pub hidden: Vec<(String, Vec<IpAddr>)>,
     /// The number of names that were not looked up.
     pub left_out: usize,
+    /// The short name of a Service with a ClusterIP that hides no name, if the namespace has one.
+    pub(crate) sample_service: Option<String>,
 }
 
 /// One upstream of a listener.

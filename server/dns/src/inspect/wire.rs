@@ -54,6 +54,7 @@ pub(crate) fn encode(name: &Name, report: &Report) -> Vec<Record> {
             ["hidden".to_owned(), name.clone()].into_iter().chain(addresses.iter().map(ToString::to_string)).collect(),
         );
     }
+    lines.extend(report.sample_service.clone().map(|name| vec!["service".to_owned(), name]));
     let shorten = |text: String| text.as_bytes()[..text.floor_char_boundary(MAX_TEXT)].to_vec();
     let record = |line: Vec<String>| {
         // Only a line of more than 64 KiB fails, which no response could carry.
@@ -66,6 +67,7 @@ pub(crate) fn encode(name: &Name, report: &Report) -> Vec<Record> {
 /// Returns `None` unless the records are a report. Records that are not understood are skipped.
 pub(super) fn decode(records: &[Record]) -> Option<Report> {
     let (mut left_out, mut upstreams, mut hidden) = (None, Vec::new(), Vec::new());
+    let mut sample_service = None;
     for record in records {
         let RData::TXT(text) = &record.data else { continue };
         let words: Vec<&str> = text.txt_data.iter().map(|word| str::from_utf8(word).unwrap_or_default()).collect();
@@ -87,6 +89,7 @@ pub(super) fn decode(records: &[Record]) -> Option<Report> {
             ["hidden", name, ref addresses @ ..] => {
                 hidden.push((name.to_owned(), addresses.iter().filter_map(|address| address.parse().ok()).collect()));
             }
+            ["service", name, ..] => sample_service = Some(name.to_owned()),
             _ => {}
         }
     }
@@ -95,6 +98,7 @@ pub(super) fn decode(records: &[Record]) -> Option<Report> {
         upstreams: upstreams.into_iter().map(|(_, upstream)| upstream).collect(),
         hidden,
         left_out: left_out?,
+        sample_service,
     })
 }
 
@@ -112,7 +116,8 @@ mod tests {
         let tested =
             |test| UpstreamInfo { zone: Some("corp".into()), uses_tls: true, test: Some(test), ..plain.clone() };
         let upstreams = vec![tested(Ok(())), plain.clone(), tested(Err("refused".into()))];
-        let report = Report { upstreams, hidden: vec![("db".into(), vec![plain.address.ip()])], left_out: 3 };
+        let hidden = vec![("db".into(), vec![plain.address.ip()])];
+        let report = Report { upstreams, hidden, left_out: 3, sample_service: Some("web".into()) };
         let mut records = encode(&Name::root(), &report);
         records.reverse();
         assert_eq!(decode(&records), Some(report));

@@ -76,6 +76,17 @@ impl Responder {
             report.hidden.extend((!addresses.is_empty()).then_some((name, addresses)));
         }
         report.hidden.sort_unstable();
+        report.sample_service = self.choose_sample(namespace, &report);
         report
+    }
+
+    /// Returns the short name of a Service in `namespace` that has a ClusterIP, and is not among the hidden names.
+    fn choose_sample(&self, namespace: &str, report: &Report) -> Option<String> {
+        let data = self.source.zone().read();
+        let has_cluster_ip = |name: &&str| data.service(name).is_some_and(|(_, found)| !found.cluster_ips().is_empty());
+        let is_hidden = |short: &str| report.hidden.iter().any(|(name, _)| name == short);
+        let names = data.service_names().filter(has_cluster_ip);
+        let short_names = names.filter_map(|name| name.strip_suffix(namespace)?.strip_suffix('.'));
+        short_names.filter(|short| !is_hidden(short)).min().map(str::to_owned)
     }
 }

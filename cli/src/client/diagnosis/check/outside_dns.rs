@@ -2,6 +2,7 @@
 
 use crate::client::diagnosis::check::topic;
 use crate::client::diagnosis::findings::Finding;
+use crate::host_dns::differences::{self, Difference, Severity};
 use fairlead_proto::v1::{DataplaneAnswer, OutsideDnsAnswer, UpstreamTest};
 use std::collections::BTreeMap;
 
@@ -12,26 +13,22 @@ const AGENT_LOG_COMMAND: &str = "journalctl -u fairlead-agent";
 pub fn evaluate(response: &DataplaneAnswer) -> Vec<Finding> {
     let Some(answer) = &response.outside_dns else { return Vec::new() };
     let mut findings = forwarding(answer);
-    findings.extend(answer.other_sites.iter().map(|server| {
-        let text = format!(
-            "the host's resolver lists the server {}, which resolves outside names differently",
-            server.address
-        );
-        Finding::wrong(text, INSTALL_COMMAND).with_details(vec![server.reason.clone()])
-    }));
-    findings.extend(answer.hidden_names.iter().map(|hidden| {
-        let text = format!("a Service hides the host's own name {} ({})", hidden.name, hidden.addresses.join(", "));
-        Finding::warn(text, "use the full name, rename the Service, or run `fairlead dns install --namespace OTHER`")
-    }));
-    if answer.names_left_out > 0 {
-        findings.push(Finding::note(format!(
-            "{} Service names were not compared with the host's own",
-            answer.names_left_out
-        )));
-    }
+    // If the node was asked for a particular Service, that look-up has been judged against the Service itself.
+    let failed_lookup = answer.failed_lookup.clone().filter(|_| response.resolve.is_none());
+    let differences = differences::describe(&OutsideDnsAnswer { failed_lookup, ..answer.clone() });
+    findings.extend(differences.into_iter().map(to_finding));
     let with_topic =
         |finding: Finding| if finding.hint.is_empty() { finding } else { finding.with_topic(topic::NAME_RESOLUTION) };
     findings.into_iter().map(with_topic).collect()
+}
+
+fn to_finding(difference: Difference) -> Finding {
+    let finding = match difference.severity {
+        Severity::Note => Finding::note(difference.text),
+        Severity::Warning => Finding::warn(difference.text, difference.remedy),
+        Severity::Failure => Finding::wrong(difference.text, difference.remedy),
+    };
+    finding.with_details(Vec::from_iter(difference.cause))
 }
 
 fn forwarding(answer: &OutsideDnsAnswer) -> Vec<Finding> {
@@ -71,7 +68,7 @@ fn judge_zone(zone: &str, tests: &[&UpstreamTest]) -> Finding {
 mod tests {
     use super::*;
     use crate::client::diagnosis::findings::Level;
-    use fairlead_proto::v1::{HiddenName, OtherSiteServer};
+    use fairlead_proto::v1::{HiddenName, NameLookup, OtherSiteServer, RenamedHost};
 
     fn levels(change: impl FnOnce(&mut OutsideDnsAnswer)) -> Vec<Level> {
         let mut answer =
@@ -102,5 +99,10 @@ mod tests {
         assert_eq!(levels(|answer| (answer.error, answer.is_host_set_up) = ("timed out".into(), false)), []);
         assert_eq!(levels(|answer| answer.other_sites = vec![OtherSiteServer::default()]), [Level::Wrong]);
         assert_eq!(levels(|answer| answer.hidden_names = vec![HiddenName::default()]), [Level::Warn]);
+        assert_eq!(levels(|answer| answer.contested_names = vec![HiddenName::default(); 9]), [Level::Warn]);
+        assert_eq!(levels(|answer| answer.renamed_host = Some(RenamedHost::default())), [Level::Warn]);
+        assert_eq!(levels(|answer| answer.failed_lookup = Some(NameLookup::default())), [Level::Wrong]);
+        assert_eq!(levels(|answer| answer.foreign_name_servers = vec!["192.0.2.9".into()]), [Level::Warn]);
+        assert_eq!(levels(|answer| answer.bypassed_name_servers = vec!["192.0.2.9".into()]), [Level::Note]);
     }
 }

@@ -165,7 +165,8 @@ impl NodeLookups<'_> {
                 let cause = "the host asks another name server first, or /etc/nsswitch.conf keeps it from using DNS";
                 return failure(cause, INSTALL_COMMAND);
             }
-            let cause = "/etc/hosts, another name server or a cache answers first; remove the entry or let it expire";
+            let cause =
+                "/etc/hosts, a cache, another name server, or with nss-resolve a link's search domain answers first";
             return failure(cause, &format!("getent ahosts {}", lookup.name));
         }
         // The listener's own answer is wrong, which also explains the host's.
