@@ -14,6 +14,11 @@ from deploy.test.dns import scenarios  # noqa: F401 - registers the scenarios
 from deploy.test.dns.lab import SUITE
 
 HERE = Path(__file__).resolve().parent
+UNPACKED = {
+    # systemd-resolved needs libsystemd-shared in exactly its own version.
+    "resolved": ["systemd-resolved", "libsystemd-shared"],
+    "host-programs": ["network-manager", "libnss-resolve", "facter", "postfix"],
+}
 
 
 def build_tools(directory, _scenarios):
@@ -23,8 +28,9 @@ def build_tools(directory, _scenarios):
         program = directory / f"bin/lookup-{library}"
         subprocess.run([*compiler, "-Wall", "-Werror", "-o", program, HERE / "lookup.c"], check=True)
     shutil.copy(HERE / "systemctl.sh", directory)
-    resolved = subprocess.check_output([DEPLOY / "build/resolved.sh"], text=True).strip()
-    shutil.copytree(resolved, directory / "resolved", symlinks=True)
+    for name, packages in UNPACKED.items():
+        root = subprocess.check_output([DEPLOY / "build/unpack.sh", *packages], text=True).strip()
+        shutil.copytree(root, directory / name, symlinks=True)
 
 
 SUITE.prepare = build_tools

@@ -110,6 +110,10 @@ class Lab:
     def install(self, *flags, check=True):
         return self.n1.run(BINARY, "dns", "install", *flags, check=check)
 
+    def refresh(self):
+        """Does what fairlead-dns-refresh.path would."""
+        return self.n1.run(BINARY, "dns", "refresh")
+
     def uninstall(self):
         return self.n1.run(BINARY, "dns", "uninstall")
 

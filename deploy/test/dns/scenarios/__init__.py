@@ -6,6 +6,8 @@ from deploy.test.dns.scenarios import (  # noqa: F401
     containers,
     differential,
     forwarding,
+    host_name,
+    network_manager,
     other_programs,
     outages,
     resolved,

@@ -4,7 +4,7 @@ import socket
 from pathlib import Path
 
 from deploy.harness.case import catching, differs
-from deploy.harness.sandbox import BINARY, TOOLS
+from deploy.harness.sandbox import TOOLS
 from deploy.harness.system import wait_for
 from deploy.test.dns.lab import NODE_LOCAL, RESOLV_CONF, SERVICE, name_servers, scenario
 from deploy.test.dns.queries import dig
@@ -32,17 +32,13 @@ class Vpn:
         self.process = self.lab.n1.start("vpn", "dnsmasq", "--keep-in-foreground", *flags)
         wait_for("the VPN", lambda: dig(self.lab.n1, FORWARDER, *VPN_NAME, seconds=1).data)
         RESOLV_CONF.write_text(f"{self.signature}\nnameserver {FORWARDER}\n")
-        refresh(self.lab)
+        self.lab.refresh()
 
     def stop(self):
         self.process.stop()
         if self.signature in RESOLV_CONF.read_text():
             self.saved.rename(RESOLV_CONF)
-        refresh(self.lab)
-
-
-def refresh(lab):
-    lab.n1.run(BINARY, "dns", "refresh")
+        self.lab.refresh()
 
 
 @scenario("unknown-vpn", "a VPN with a forwarder that Fairlead does not know", kind=UNKNOWN)
@@ -60,7 +56,8 @@ def forwarding_vpn(lab, kind):
     lab.uninstall()
     if kind is TAILSCALE:
         vpn.start()
-        lab.install()
+        output = lab.install("--ndots=2").output
+        lab.expect("install warns of --ndots", [output] * ("--ndots has no effect while Tailscale" not in output))
         lab.expect_lookups("if the VPN came first", everything)
         lab.uninstall()
         for process in (lab.agent, *lab.servers):
@@ -68,6 +65,11 @@ def forwarding_vpn(lab, kind):
         lab.expect_lookups("with the VPN alone", outside | VPN_NAME)
         vpn.stop()
     lab.expect("the original file is back", differs(RESOLV_CONF.read_text(), original))
+
+
+def listed_after_refresh(lab):
+    lab.refresh()
+    return set(name_servers())
 
 
 @scenario("members", "a listed server leaves the cluster")
@@ -78,10 +80,10 @@ def members(lab):
     leaving.stop()
     lab.cluster.cli("member", "remove", leaving.host.name)
     wanted = {NODE_LOCAL} | {server.address for server in lab.servers if server is not leaving}
-    lab.eventually("the third takes its place", lambda: refresh(lab) or differs(set(name_servers()), wanted))
+    lab.eventually("the third takes its place", lambda: differs(listed_after_refresh(lab), wanted))
     lab.expect_lookups("afterwards")
     lab.install("--server", NODE_LOCAL)
-    refresh(lab)
+    lab.refresh()
     lab.expect("a chosen list stays", differs(name_servers(), [NODE_LOCAL]))
 
 

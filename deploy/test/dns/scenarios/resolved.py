@@ -4,10 +4,10 @@ import shutil
 from functools import partial
 from pathlib import Path
 
-from deploy.harness.process import Process
 from deploy.harness.sandbox import TOOLS, TOOLS_ROOT
-from deploy.harness.system import run, wait_for
-from deploy.test.dns.lab import OWN_DOMAIN, RESOLV_CONF, changed_files, resolver_files, scenario
+from deploy.harness.system import run
+from deploy.test.dns.host_programs import add_host_programs, start_dbus
+from deploy.test.dns.lab import OWN_DOMAIN, PRINTER_ADDRESS, RESOLV_CONF, changed_files, resolver_files, scenario
 from deploy.test.dns.scenarios.containers import expect_container_resolves, start_container
 from deploy.test.dns.scripted import ScriptedUpstream, zone
 from deploy.test.hosts.engines import Docker
@@ -30,11 +30,10 @@ def start_resolved(lab, global_dns):
         with open("/etc/passwd", "a") as file:
             print(f"systemd-resolve:x:{USER_ID}:{USER_ID}::/:/usr/sbin/nologin", file=file)
 
-    for directory in ("/etc/dbus-1/system.d", "/run/dbus", "/run/systemd/system"):
+    for directory in ("/etc/dbus-1/system.d", "/run/systemd/system"):
         Path(directory).mkdir(parents=True, exist_ok=True)
     shutil.copy(PACKAGE / "usr/share/dbus-1/system.d/org.freedesktop.resolve1.conf", "/etc/dbus-1/system.d")
-    Process("dbus", "dbus-daemon", "--system", "--nofork", "--nopidfile").start()
-    wait_for("D-Bus", Path("/run/dbus/system_bus_socket").exists)
+    start_dbus()
 
     shutil.rmtree("/etc/systemd/resolved.conf.d", ignore_errors=True)
     if global_dns:
@@ -134,3 +133,57 @@ def resolved_links(lab):
     lab.agent.stop()
     lab.servers[0].stop()
     lab.expect_lookups("after uninstall with a copied resolv.conf", {"*.example.com.": "192.0.2.1"})
+
+
+@scenario("nss-resolve-global", "the same with a global search domain, where the Service wins", global_dns=True)
+@scenario("nss-resolve", "a machine in a link's search domain has a Service's name", global_dns=False)
+def nss_resolve(lab, global_dns):
+    add_host_programs()
+    start_resolved(lab, global_dns)
+    lab.start()
+    cluster_ip = lab.create_service("printer")
+    Path("/etc/nsswitch.conf").write_text("passwd: files\ngroup: files\nhosts: files resolve [!UNAVAIL=return] dns\n")
+    hidden = f"a Service hides the host's own name printer ({PRINTER_ADDRESS})"
+    contested = f"short name can lead to another machine: printer ({PRINTER_ADDRESS})"
+    true, untrue = (hidden, contested) if global_dns else (contested, hidden)
+    for command, output in (("install", lab.install().output), ("refresh", lab.refresh().output)):
+        lab.expect(f"{command} says who wins", [output] * (true not in output or untrue in output))
+    lab.expect_check("says who wins", 0, true)
+
+    # A cached answer always wins the race.
+    run("resolvectl", "flush-caches")
+    run("resolvectl", "query", f"printer.{OWN_DOMAIN}")
+    winner = cluster_ip if global_dns else PRINTER_ADDRESS
+    lab.expect("that is what glibc gets", lab.lookup_problems(["lookup-glibc"], {"printer": winner}, 3))
+
+    Path("/etc/nsswitch.conf").write_text("passwd: files\ngroup: files\nhosts: files dns resolve\n")
+    lab.expect_lookups("the Service with the advised order", {"printer": cluster_ip})
+    lab.expect_check("says so", 0, hidden)
+
+
+@scenario("resolved-changes", "a VPN, a new global domain, and a program that takes /etc/resolv.conf")
+def resolved_changes(lab):
+    start_resolved(lab, global_dns=False)
+    lab.start()
+    lab.install()
+    uplinks = Path("/run/systemd/resolve/resolv.conf")
+    server = f"nameserver {lab.servers[0].address}\n"
+    lab.expect("the server is listed", [uplinks.read_text()] * (server not in uplinks.read_text()))
+
+    vpn = lab.add_scripted(zone({"example.com": "192.0.2.1", "wiki.corp.test": "192.0.2.30"}))
+    run("resolvectl", "dns", "eth0", vpn.address)
+    Path("/etc/systemd/resolved.conf").write_text("[Resolve]\nDomains=corp.test\n")
+    lab.refresh()
+    lab.expect("the server is no longer listed", [uplinks.read_text()] * (server in uplinks.read_text()))
+    names = {"nginx-service": lab.cluster_ip, "wiki": "192.0.2.30", "*.example.com": "192.0.2.1"}
+    lab.expect_lookups("after the changes", names)
+    output = lab.refresh().output
+    lab.expect("a second refresh changes nothing", [output] * ("host resolver unchanged" not in output))
+
+    replacement = f"search {OWN_DOMAIN}\nnameserver {lab.upstream.address}\n"
+    RESOLV_CONF.unlink()
+    RESOLV_CONF.write_text(replacement)
+    lab.refresh()
+    lab.expect_lookups("after the host has left systemd-resolved")
+    lab.uninstall()
+    lab.expect("uninstall gives that file back", [RESOLV_CONF.read_text()] * (RESOLV_CONF.read_text() != replacement))

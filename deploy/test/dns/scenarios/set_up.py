@@ -2,9 +2,19 @@
 
 from pathlib import Path
 
+from deploy.harness.case import differs
 from deploy.harness.resolver_files import etc_of
 from deploy.harness.sandbox import BINARY
-from deploy.test.dns.lab import OUTSIDE_DOMAINS, OWN_DOMAIN, PRINTER_ADDRESS, RESOLV_CONF, name_servers, scenario
+from deploy.harness.system import wait_for
+from deploy.test.dns.lab import (
+    NODE_LOCAL,
+    OUTSIDE_DOMAINS,
+    OWN_DOMAIN,
+    PRINTER_ADDRESS,
+    RESOLV_CONF,
+    name_servers,
+    scenario,
+)
 from deploy.test.dns.scripted import zone
 
 LEASES = Path("/var/lib/dhcp/dhclient.eth0.leases")
@@ -44,9 +54,21 @@ def other_site(lab):
     elsewhere = lab.add_scripted(zone({"example.com": "203.0.113.1"}))
     (etc_of(server.host) / "resolv.conf").write_text(f"nameserver {elsewhere.address}\n")
     lab.expect_check("fails when a listed server has moved", 1, "resolves outside names differently")
+    trigger = Path("/var/lib/fairlead/agent/dns-servers-changed")
+    wait_for("the agent to request a refresh", trigger.exists, 60)
+    lab.refresh()
+    lab.expect("refresh leaves the server out", differs(name_servers(), [NODE_LOCAL]))
+    (etc_of(server.host) / "resolv.conf").write_text(f"nameserver {lab.upstream.address}\n")
+    lab.refresh()
+    lab.expect("refresh lists it again once it is back", differs(name_servers(), [NODE_LOCAL, server.address]))
+    (etc_of(server.host) / "resolv.conf").write_text(f"nameserver {elsewhere.address}\n")
     expect_text(lab, "install leaves the server out", f"leaving out {server.address}", lab.install())
     lab.expect_lookups("through the agent alone", rounds=20)
     lab.expect_check("passes again", 0, "All is well")
+    lab.install("--allow-other-upstreams")
+    lab.expect_check("accepts what the user has allowed", 0, "All is well")
+    RESOLV_CONF.write_text(RESOLV_CONF.read_text() + f"nameserver {lab.upstream.address}\n")
+    lab.expect_check("warns of an added name server", 0, f"also lists {lab.upstream.address}")
     lab.uninstall()
     lab.agent.stop()
     lab.n1.run(BINARY, "agent", "cleanup")

@@ -27,7 +27,8 @@ REQUESTS = 30
 
 
 def add_resolved(directory: Path) -> None:
-    package = subprocess.check_output([DEPLOY / "build/resolved.sh"], text=True).strip()
+    unpack = [DEPLOY / "build/unpack.sh", "systemd-resolved", "libsystemd-shared"]
+    package = subprocess.check_output(unpack, text=True).strip()
     shutil.copytree(package, directory / "resolved", symlinks=True)
 
 
