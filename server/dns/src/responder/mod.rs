@@ -168,9 +168,6 @@ impl Responder {
             let options = ReplyOptions { is_authoritative: true, ..options };
             return Step::Reply(self.error(&question, ResponseCode::NXDomain, options));
         }
-        if self.would_rename_host(data, &question, &resolution) && self.may_forward(name, options) {
-            return self.outside(question, options);
-        }
         let overlap = Overlap::of(data, name, &resolution);
         let extended_error = match freshness {
             Freshness::Fresh => None,
@@ -190,7 +187,11 @@ impl Responder {
             let action = Action::Relay(target.clone(), alias_records(name, &resolution, ttl));
             return forward(question, options, action);
         }
-        let own = (resolution.code(), question.zone_reply(data, &resolution, options));
+        let own = if self.would_rename_host(data, &question, &resolution) {
+            (ResponseCode::NXDomain, question.error_reply(ResponseCode::NXDomain, options))
+        } else {
+            (resolution.code(), question.zone_reply(data, &resolution, options))
+        };
         self.send_or_yield(own, (question, origin), overlap, options)
     }
 
