@@ -49,6 +49,12 @@ resolves_offered_name() {
   if [ $((leases % 2)) = 0 ]; then resolves "$1" www 192.0.2.80; else resolves "$1" wiki 192.0.2.81; fi
 }
 
+has_offered_domain() {
+  local domain=outside.test
+  [ $((leases % 2)) = 0 ] || domain=vpn.test
+  on "$1" "grep -qx 'domain $domain' /etc/resolv.conf"
+}
+
 install_dhcp_clients() {
   local host
   install_packages flh2 network-manager
@@ -269,6 +275,7 @@ event_renewal() {
   succeeds flh2 'nmcli --wait 20 connection up eth0'
   succeeds flh3 'dhclient -x -pf /run/dhclient.eth0.pid; dhclient -1 -pf /run/dhclient.eth0.pid -lf /var/lib/dhcp/dhclient.eth0.leases eth0'
   for host in $three; do within 30 "$host does not use the new name server and domain" resolves_offered_name "$host"; done
+  for host in $three; do within 30 "$host has lost its own domain" has_offered_domain "$host"; done
 }
 
 event_new_address() {

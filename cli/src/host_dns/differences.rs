@@ -112,8 +112,8 @@ pub fn short_names(answer: &OutsideDnsAnswer) -> Vec<Difference> {
         let omitted = answer.contested_names.len() - names.len();
         names.extend((omitted > 0).then(|| format!("and {omitted} more")));
         let text = format!("a Service's short name can lead to another machine: {}", names.join(", "));
-        let cause = "/etc/hosts comes first, and nss-resolve takes the first answer from any link's search domain";
-        let remedy = "use the Service's full name, rename it, or put `dns` before `resolve` in /etc/nsswitch.conf";
+        let cause = "the name is in /etc/hosts, or nss-resolve finds it first in a link's search domain";
+        let remedy = "use the Service's full name, or rename it; with nss-resolve, put `dns` before `resolve` in /etc/nsswitch.conf";
         differences.push(Difference::new(Severity::Warning, text, remedy).because(cause));
     }
     if answer.names_left_out > 0 {

@@ -2,7 +2,7 @@
 //!
 //! - `cluster` finds the cluster domain and the servers, without client credentials.
 //! - `probe` tests Fairlead's name servers before they are listed, and `upstreams` the host's own.
-//! - `render`, `side_files` and `plan` are pure: they turn the host's files into a list of steps.
+//! - `render`, `other_programs`, `side_files` and `plan` are pure: they turn the host's files into a list of steps.
 //! - `apply` carries out the steps, and `generated_file` keeps the host's domain where systemd-resolved writes the file.
 //! - `verify` compares look-ups before and after the steps.
 //! - `live` compares the host's state with what it should be, and `differences` describes the result.
@@ -15,6 +15,7 @@ pub mod differences;
 mod generated_file;
 mod install;
 mod live;
+mod other_programs;
 mod plan;
 mod probe;
 mod refresh;

@@ -4,14 +4,13 @@
 //! that running the command again completes the work.
 
 use super::render::{self, Settings};
-use super::side_files;
+use super::{other_programs, side_files};
 use clap::ValueEnum;
 use fairlead_server_dns::NODE_LOCAL_ADDRESS;
-use fairlead_server_dns::host_resolvers::resolv_conf::{NETWORK_MANAGER, ResolvConf, Server, decode};
+use fairlead_server_dns::host_resolvers::resolv_conf::{NETWORK_MANAGER, ResolvConf, Server};
 use fairlead_server_dns::host_resolvers::resolved_conf::ResolvedConf;
 use fairlead_server_dns::host_resolvers::{
-    BACKUP, DROP_IN, HostFiles, INSTALLED_COPY, MARKER, NO_ORIGINAL_COMMENT, RESOLV_CONF, ROLE_DROP_IN,
-    own_search_domains,
+    BACKUP, DROP_IN, HostFiles, INSTALLED_COPY, NO_ORIGINAL_COMMENT, RESOLV_CONF, ROLE_DROP_IN, own_search_domains,
 };
 use std::fmt;
 use std::path::Path;
@@ -242,10 +241,11 @@ pub fn undo(before: &Host, now: &Host) -> Vec<Step> {
 /// As for [`select_mode`] and [`install`].
 pub fn refresh(host: &Host) -> anyhow::Result<Plan> {
     let files = &host.files;
-    let (Some(current), Some(settings)) = (replacement(files), Settings::installed(files)) else {
-        return Ok(Plan::default());
+    let (Some(current), Some(settings)) = (other_programs::replacement(files), Settings::installed(files)) else {
+        let reordered = other_programs::with_agent_first(files).map(|text| Step::Write(RESOLV_CONF, text.into()));
+        return Ok(Plan { steps: Vec::from_iter(reordered), ..Plan::default() });
     };
-    let original = without_fairlead(current, files);
+    let original = other_programs::without_fairlead(current, files);
     if files.links_to_resolved() {
         return install(host, select_mode(host, Mode::Resolved)?, &settings);
     }
@@ -260,32 +260,6 @@ pub fn refresh(host: &Host) -> anyhow::Result<Plan> {
     plan.steps.push(Step::Write(RESOLV_CONF, text.clone()));
     plan.set_file(INSTALLED_COPY, files.installed_copy.as_deref(), Some(&text));
     Ok(plan)
-}
-
-/// Returns what another program has put in place of the installed `/etc/resolv.conf`, which may be an earlier installed
-/// one. An edit is no replacement, and an empty file is still being written.
-pub fn replacement(files: &HostFiles) -> Option<&[u8]> {
-    let copy = files.installed_copy.as_ref()?;
-    let current = files.resolv_conf.as_deref().filter(|current| !current.is_empty())?;
-    let is_ours = files.is_resolv_conf_installed() && decode(current).lines().any(|line| line.starts_with(MARKER));
-    let is_earlier =
-        render::recorded_original(current).is_some_and(|listed| Some(listed) != render::recorded_original(copy));
-    (!is_ours || is_earlier).then_some(current)
-}
-
-/// Removes what a program has taken over from the installed file, as dhclient does if a lease has no name server. A file
-/// without another name server, as dhcpcd writes before it has a lease, gets the earlier ones.
-fn without_fairlead(current: &[u8], files: &HostFiles) -> Vec<u8> {
-    let (mut servers, fairlead) = (ResolvConf::parse(current).servers, files.fairlead_addresses());
-    if !servers.is_empty() && !servers.iter().any(|server| fairlead.contains(&server.ip)) {
-        return current.to_vec();
-    }
-    servers.retain(|server| !fairlead.contains(&server.ip));
-    if servers.is_empty() {
-        let saved = || ResolvConf::parse(files.backup.as_deref().unwrap_or_default()).servers;
-        servers = render::recorded_original(current).unwrap_or_else(saved);
-    }
-    render::with_name_servers(render::without_set_up(current).as_bytes(), &servers).into_bytes()
 }
 
 /// Plans `dns uninstall`.
@@ -343,14 +317,16 @@ impl Plan {
 
     fn install_resolv_conf(&mut self, host: &Host, settings: &Settings) {
         let files = &host.files;
-        let bytes = files.original_resolv_conf().unwrap_or_default();
+        let recovered = other_programs::recovered_original(files);
+        let saved = recovered.as_deref().or(files.original_resolv_conf());
+        let bytes = saved.unwrap_or_default();
         let original = ResolvConf::parse_effective(bytes);
         let side_files = side_files::decide(files, &host.leased, &original, host.is_original_working);
         let mut text = render::resolv_conf(settings, bytes, &host.hostname, &side_files);
         if files.original_resolv_conf().is_none() && !files.is_backup_lost() {
             text += &format!("{NO_ORIGINAL_COMMENT}\n");
         }
-        self.set_file(BACKUP, files.backup.as_deref(), files.original_resolv_conf());
+        self.set_file(BACKUP, files.backup.as_deref(), saved);
         if files.resolv_conf.as_deref() == Some(text.as_bytes()) {
             self.set_file(INSTALLED_COPY, files.installed_copy.as_deref(), Some(text.as_bytes()));
         } else {
@@ -375,7 +351,9 @@ impl Plan {
 
     fn restore_resolv_conf(&mut self, host: &Host) {
         let files = &host.files;
-        if files.is_resolv_conf_installed() {
+        if let Some(original) = other_programs::recovered_original(files) {
+            self.steps.push(Step::Write(RESOLV_CONF, original));
+        } else if files.is_resolv_conf_installed() {
             self.keep_edits(files);
             let restored = if files.is_backup_lost() { self.rebuilt(host) } else { self.updated_backup(host) };
             self.set_file(RESOLV_CONF, files.resolv_conf.as_deref(), restored.as_deref());

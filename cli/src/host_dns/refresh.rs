@@ -6,8 +6,8 @@
 use super::plan::{self, Mode, Step};
 use super::render::Settings;
 use super::{
-    LOCK, Report, generated_file, inspect_host, install, live, lock, read_files, repair, run_steps, summarize,
-    upstreams, warn,
+    LOCK, Report, generated_file, inspect_host, install, live, lock, other_programs, read_files, repair, run_steps,
+    summarize, upstreams, warn,
 };
 use crate::options::GlobalOptions;
 use crate::system::lock::Lock;
@@ -106,7 +106,8 @@ async fn refresh() -> anyhow::Result<Refreshed> {
     }
     for _ in 0..IMMEDIATE_REFRESHES {
         let files = read_files();
-        if let Some(replacement) = plan::replacement(&files) {
+        let with_added_server = other_programs::with_agent_first(&files).and(files.resolv_conf.as_deref());
+        if let Some(replacement) = other_programs::replacement(&files).or(with_added_server) {
             let is_suspended = Path::new(SUSPENDED_FILE).exists();
             if is_suspended || upstreams::is_in_front_of_fairlead(replacement, &files).await {
                 let reason =
@@ -144,7 +145,7 @@ fn return_file_to_vpn() -> anyhow::Result<()> {
 async fn try_refresh() -> anyhow::Result<Option<Vec<Step>>> {
     let mut host = inspect_host()?;
     host.leased = leased_servers(Path::new("/"));
-    if plan::replacement(&host.files).is_some() && host.files.links_to_resolved() {
+    if other_programs::replacement(&host.files).is_some() && host.files.links_to_resolved() {
         let uses_tls = install::uses_tls(&host, Mode::Resolved).await?;
         anyhow::ensure!(!uses_tls, "this host now uses DNS over TLS; run `fairlead dns install`");
     }
@@ -161,12 +162,14 @@ async fn try_refresh() -> anyhow::Result<Option<Vec<Step>>> {
     Ok(Some(plan.steps))
 }
 
-/// Returns once another program has replaced the file with anything but `left_alone`.
+/// Returns once another program has changed the file in a way that needs a refresh, unless the result is `left_alone`.
 async fn wait_for_replacement(left_alone: Option<&[u8]>) {
     loop {
         sleep(POLL_INTERVAL).await;
         let files = read_files();
-        if plan::replacement(&files).is_some_and(|current| Some(current) != left_alone) {
+        let is_changed =
+            other_programs::replacement(&files).is_some() || other_programs::with_agent_first(&files).is_some();
+        if is_changed && files.resolv_conf.as_deref() != left_alone {
             return;
         }
         // `refresh` reports an error, which would otherwise repeat ten times a second.

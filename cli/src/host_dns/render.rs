@@ -162,18 +162,40 @@ pub fn recorded_original(installed: &[u8]) -> Option<Vec<Server>> {
     Some(ResolvConf::parse(lines.as_bytes()).servers)
 }
 
-/// Returns a resolv.conf that lists Fairlead, without the set-up's comments and search domains.
+/// Returns the position of the set-up's three search domains among `domains`.
+fn find_cluster_domains(domains: &[impl AsRef<str>]) -> Option<usize> {
+    domains.windows(CLUSTER_DOMAINS).position(|window| {
+        let [namespace, services, zone] = window else { return false };
+        let services = services.as_ref();
+        services.strip_prefix("svc.") == Some(zone.as_ref()) && namespace.as_ref().ends_with(services)
+    })
+}
+
+/// Returns whether a resolv.conf has the set-up's search domains.
+pub fn has_cluster_domains(bytes: &[u8]) -> bool {
+    find_cluster_domains(&ResolvConf::parse(bytes).search.unwrap_or_default()).is_some()
+}
+
+/// Returns a resolv.conf that derives from an installed one, without the set-up's comments and search domains.
 pub fn without_set_up(bytes: &[u8]) -> String {
     let search = ResolvConf::parse(bytes).search.unwrap_or_default();
+    let first_own = search.get(CLUSTER_DOMAINS).filter(|_| find_cluster_domains(&search) == Some(0));
     let restore = |line: &str| match *line.split_whitespace().collect::<Vec<_>>() {
         // The restored `search` line begins with this domain again.
-        ["domain", domain] if search.get(CLUSTER_DOMAINS).is_some_and(|first| first == domain) => None,
-        ["search", namespace, services, zone, ref own @ ..]
-            if services.strip_prefix("svc.") == Some(zone) && namespace.ends_with(services) =>
-        {
+        ["domain", domain] if first_own.is_some_and(|first| first == domain) => None,
+        ["search", ref domains @ ..] => {
+            let mut own = domains.to_vec();
+            if let Some(start) = find_cluster_domains(domains) {
+                own.drain(start..start + CLUSTER_DOMAINS);
+            }
+            // vpnc merges the `domain` line into this one.
+            own.dedup();
             (!own.is_empty()).then(|| format!("search {}\n", own.join(" ")))
         }
-        _ => (!line.starts_with('#') || line == OPENRESOLV_SIGNATURE).then(|| format!("{line}\n")),
+        _ => {
+            let is_signature = line == OPENRESOLV_SIGNATURE || line.starts_with(VPN_TAG);
+            (!line.starts_with('#') || is_signature).then(|| format!("{line}\n"))
+        }
     };
     decode(bytes).lines().filter_map(restore).collect()
 }

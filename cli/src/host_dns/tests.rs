@@ -280,7 +280,9 @@ fn uninstall_drops_a_withdrawn_name_server_and_survives_a_lost_original() {
     root.install(NODE);
     uninstall();
     root.install(NODE);
-    let installed = root.text(RESOLV_CONF);
+    // Version 0.3.0 did not record the original name servers.
+    let installed = root.text(RESOLV_CONF).replace("# The original listed: 192.0.2.2\n", "");
+    [RESOLV_CONF, INSTALLED_COPY].into_iter().for_each(|path| root.write(path, &installed));
     fs::remove_file(root.path(BACKUP)).unwrap();
     assert!(root.host().files.needs_upstream());
     uninstall();
@@ -525,6 +527,57 @@ fn file_that_a_vpn_client_puts_back_brings_its_name_servers_back() {
         assert_eq!((root.upstreams(), root.text(RESOLV_CONF)), ("192.0.2.1".into(), saved));
         assert_eq!(root.refresh().steps, []);
     }
+}
+
+#[test]
+fn file_that_a_vpn_client_puts_back_is_enough_to_remove_the_set_up() {
+    for (was_removed, reinstall) in [(false, false), (true, false), (true, true)] {
+        let root = Root::with(&[(RESOLV_CONF, ORIGINAL)]);
+        root.install(NODE);
+        let saved = root.text(RESOLV_CONF);
+        root.write(RESOLV_CONF, "search vpn.example\nnameserver 192.0.2.8\n");
+        root.refresh();
+        if was_removed {
+            root.uninstall();
+        }
+        root.write(RESOLV_CONF, &saved);
+        if reinstall {
+            root.install(NODE);
+            assert_eq!(root.text(RESOLV_CONF), saved);
+        }
+        root.uninstall();
+        assert_eq!(root.text(RESOLV_CONF), "search corp.example\nnameserver 192.0.2.1\n");
+    }
+}
+
+#[test]
+fn search_domains_that_a_vpn_client_has_kept_are_not_the_hosts() {
+    let root = Root::with(&[(RESOLV_CONF, ORIGINAL)]);
+    root.install(NODE);
+    let cluster = "default.svc.cluster.local svc.cluster.local cluster.local";
+    let merged = format!("search {cluster} corp.example corp.example vpn.example");
+    root.write(RESOLV_CONF, format!("#@VPNC_GENERATED@\nnameserver 192.0.2.8\n{merged}\n"));
+    root.refresh();
+    assert!(root.text(RESOLV_CONF).contains("\ndomain corp.example\n"));
+    assert_eq!(root.text(BACKUP), "#@VPNC_GENERATED@\nsearch corp.example vpn.example\nnameserver 192.0.2.8\n");
+}
+
+#[test]
+fn name_server_at_the_top_is_the_first_upstream_until_its_line_is_removed() {
+    const ADDED: &str = "nameserver 192.0.2.8\n";
+    let root = Root::with(&[(RESOLV_CONF, ORIGINAL)]);
+    root.install(NODE);
+    let upstreams = || render::join(&root.host().files.effective_servers(Vec::new));
+    root.write(RESOLV_CONF, format!("{ADDED}{}", root.text(RESOLV_CONF)));
+    root.refresh();
+    let agent = "nameserver 169.254.74.53";
+    assert_eq!(root.settings(RESOLV_CONF)[..4], [agent, agent, agent, ADDED.trim()]);
+    assert_eq!((upstreams(), root.refresh().steps), ("192.0.2.8 192.0.2.1".into(), Vec::new()));
+
+    root.write(RESOLV_CONF, root.text(RESOLV_CONF).replace(ADDED, ""));
+    assert_eq!(upstreams(), "192.0.2.1");
+    root.refresh();
+    assert_eq!(root.text(RESOLV_CONF), root.text(INSTALLED_COPY));
 }
 
 #[test]

@@ -141,6 +141,7 @@ impl HostFiles {
             servers = self.original_servers();
             servers.retain(|server| listed.contains(server) || !written.contains(server));
         }
+        let mut servers = select_upstreams([records::added_servers(self), servers].concat(), &excluded);
         servers.truncate(MAX_NAME_SERVERS);
         servers
     }

@@ -1,9 +1,11 @@
 //! Finds out who wins a short name that both a Service and a machine in the host's own domains have.
 //!
-//! The C libraries try the search domains in order, so the Service wins. But with nss-resolve, systemd-resolved searches
+//! The C libraries read `/etc/hosts`, and then try the search domains in order, so the Service wins unless that file has
+//! the name. But with nss-resolve, systemd-resolved searches
 //! the global domains and each link's at the same time, and takes the first answer. It has no setting for their order,
 //! and a single look-up does not reveal the race.
 
+use super::host_name::other_short_names;
 use super::host_resolver::addresses_of;
 use fairlead_proto::v1::HiddenName;
 use fairlead_server_dns::host_resolvers::resolv_conf::ResolvConf;
@@ -13,6 +15,8 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 const NSSWITCH_CONF: &str = "/etc/nsswitch.conf";
+/// Maximum number of the names in `/etc/hosts` that are compared with the Services.
+const MAX_LISTED_NAMES: usize = 32;
 
 /// The names that clash, by their winner.
 #[derive(Default)]
@@ -22,32 +26,45 @@ pub(super) struct Clashes {
     pub contested: Vec<HiddenName>,
 }
 
-/// Sorts the `names`, each of which has its addresses outside the cluster. `is_set_up` says whether the host's resolver
-/// already asks Fairlead. Blocks until `deadline` at most.
+/// Sorts the `names`, each of which has its addresses outside the cluster, and adds those of `/etc/hosts`. `service_domain`
+/// is the search domain of the Services' short names, if the host has it yet. Blocks until `deadline` at most.
 pub(super) fn find_winners(
     names: Vec<(String, Vec<IpAddr>)>,
     files: &HostFiles,
-    is_set_up: bool,
+    service_domain: Option<&str>,
     deadline: Instant,
 ) -> Clashes {
     let mut clashes = Clashes::default();
-    if names.is_empty() {
-        return clashes;
-    }
     let nsswitch = std::fs::read_to_string(NSSWITCH_CONF).unwrap_or_default();
     let racing_domains = if asks_resolved_first(&nsswitch) { link_domains(files) } else { Vec::new() };
+    let find_rival = |name: &str| find_rival(name, service_domain?, deadline);
+    let mut listed = other_short_names();
+    listed.retain(|name| names.iter().all(|(other, _)| other != name));
+
     for (name, addresses) in names {
         let addresses: Vec<String> = addresses.iter().map(ToString::to_string).collect();
         // If there is no time left to ask, the name is more likely to race than not.
         let exists_in = |domain: &String| {
             !addresses_of(&format!("{name}.{domain}."), deadline).is_empty() || Instant::now() >= deadline
         };
-        let is_racing = !name.contains('.') && racing_domains.iter().any(exists_in);
-        let has_lost = || is_set_up && addresses_of(&name, deadline).iter().any(|found| addresses.contains(found));
-        let list = if is_racing || has_lost() { &mut clashes.contested } else { &mut clashes.won_by_service };
-        list.push(HiddenName { name, addresses });
+        if !name.contains('.') && racing_domains.iter().any(exists_in) {
+            clashes.contested.push(HiddenName { name, addresses });
+        } else if let Some(rival) = find_rival(&name) {
+            clashes.contested.push(rival);
+        } else {
+            clashes.won_by_service.push(HiddenName { name, addresses });
+        }
     }
+    clashes.contested.extend(listed.iter().take(MAX_LISTED_NAMES).filter_map(|name| find_rival(name)));
     clashes
+}
+
+/// Returns what `name` resolves to, if a Service in `service_domain` has that name and other addresses.
+fn find_rival(name: &str, service_domain: &str, deadline: Instant) -> Option<HiddenName> {
+    let service = addresses_of(&format!("{name}.{service_domain}."), deadline);
+    let addresses = if service.is_empty() { Vec::new() } else { addresses_of(name, deadline) };
+    let is_rival = !addresses.is_empty() && !addresses.iter().any(|address| service.contains(address));
+    is_rival.then(|| HiddenName { name: name.to_owned(), addresses })
 }
 
 /// Returns whether the `hosts` line of nsswitch.conf has `resolve` before `dns`.

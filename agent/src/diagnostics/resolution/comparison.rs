@@ -11,7 +11,7 @@ use fairlead_proto::v1::{LookupOutcome, NameLookup, OtherSiteServer, OutsideDnsA
 use fairlead_server_dns::host_resolvers::resolv_conf::{MAX_NAME_SERVERS, ResolvConf};
 use fairlead_server_dns::host_resolvers::{HostFiles, leased_servers};
 use fairlead_server_dns::inspect::{self, Report, Request, UpstreamInfo, WORK_TIME};
-use fairlead_server_dns::internal::{Listener, Records, compare_servers, sample_service};
+use fairlead_server_dns::internal::{Listener, Records, added_servers, compare_servers, sample_service};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -81,7 +81,8 @@ fn compare(files: &HostFiles, listener: SocketAddr, requests: &Requests, namespa
             answer.renamed_host = host_name::find_change(files, domain, deadline);
         }
     }
-    let clashes = clashes::find_winners(reports.hidden.hidden, files, answer.is_host_set_up, deadline);
+    let service_domain = config.as_ref().and_then(HostConfig::service_domain).filter(|_| requests.hidden.is_some());
+    let clashes = clashes::find_winners(reports.hidden.hidden, files, service_domain, deadline);
     answer.hidden_names = clashes.won_by_service;
     answer.contested_names = clashes.contested;
     answer
@@ -118,7 +119,8 @@ fn to_test(upstream: &UpstreamInfo) -> Option<UpstreamTest> {
 
 /// Returns those of the `servers` that the host lists although there is an objection to them.
 fn other_sites(files: &HostFiles, servers: Vec<(IpAddr, Option<String>)>) -> Vec<OtherSiteServer> {
-    let listed = files.fairlead_addresses();
+    // While another program's name servers are in use, the file lists only the agent.
+    let listed = if added_servers(files).is_empty() { files.fairlead_addresses() } else { Vec::new() };
     let servers = servers.into_iter().filter(|(address, _)| listed.contains(address));
     servers
         .filter_map(|(address, objection)| Some(OtherSiteServer { address: address.to_string(), reason: objection? }))

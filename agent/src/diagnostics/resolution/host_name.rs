@@ -7,6 +7,7 @@ use super::host_resolver::addresses_of;
 use fairlead_proto::v1::RenamedHost;
 use fairlead_server_dns::host_resolvers::HostFiles;
 use fairlead_server_dns::internal::{domain_in, own_domain};
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::Instant;
 
@@ -22,18 +23,13 @@ struct Identity {
 
 impl Identity {
     fn read() -> Self {
-        let hostname = std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default();
-        let hosts = std::fs::read("/etc/hosts").unwrap_or_default();
-        Self::new(hostname.trim(), &String::from_utf8_lossy(&hosts))
+        Self::new(&read_hostname(), &read_hosts())
     }
 
     fn new(hostname: &str, hosts: &str) -> Self {
-        let listed_as = hosts.lines().find_map(|line| {
-            let entry = line.split('#').next().unwrap_or_default();
-            let mut names = entry.split_whitespace().skip(1).peekable();
-            let first = *names.peek()?;
-            names.any(|name| name.eq_ignore_ascii_case(hostname)).then(|| first.to_owned())
-        });
+        let has_hostname = |names: &Vec<&str>| names.iter().any(|name| name.eq_ignore_ascii_case(hostname));
+        let line = hosts.lines().map(names_on).find(has_hostname);
+        let listed_as = line.and_then(|names| names.first().map(|first| (*first).to_owned()));
         Self { hostname: hostname.to_owned(), listed_as }
     }
 
@@ -41,6 +37,27 @@ impl Identity {
         let prefix = format!("{}.", self.hostname);
         self.hostname.contains('.') || self.listed_as.as_ref().is_some_and(|name| name.starts_with(&prefix))
     }
+}
+
+fn read_hostname() -> String {
+    std::fs::read_to_string("/proc/sys/kernel/hostname").unwrap_or_default().trim().to_owned()
+}
+
+fn read_hosts() -> String {
+    String::from_utf8_lossy(&std::fs::read("/etc/hosts").unwrap_or_default()).into_owned()
+}
+
+/// Returns the names on a line of `/etc/hosts`.
+fn names_on(line: &str) -> Vec<&str> {
+    line.split('#').next().unwrap_or_default().split_whitespace().skip(1).collect()
+}
+
+/// Returns the names without a dot that `/etc/hosts` has, apart from this host's own.
+pub(super) fn other_short_names() -> BTreeSet<String> {
+    let hostname = read_hostname().to_ascii_lowercase();
+    let own = hostname.split('.').next().unwrap_or_default();
+    let hosts = read_hosts().to_ascii_lowercase();
+    hosts.lines().flat_map(names_on).filter(|name| !name.contains('.') && *name != own).map(str::to_owned).collect()
 }
 
 /// Returns whether neither the hostname nor `/etc/hosts` says which domain this host is in.

@@ -6,7 +6,7 @@ from pathlib import Path
 from deploy.harness.case import catching, differs
 from deploy.harness.sandbox import TOOLS
 from deploy.harness.system import wait_for
-from deploy.test.dns.lab import NODE_LOCAL, RESOLV_CONF, SERVICE, name_servers, scenario
+from deploy.test.dns.lab import NODE_LOCAL, OUTSIDE_DOMAINS, RESOLV_CONF, SERVICE, name_servers, scenario
 from deploy.test.dns.queries import dig
 
 FORWARDER = "100.100.100.100"
@@ -65,6 +65,24 @@ def forwarding_vpn(lab, kind):
         lab.expect_lookups("with the VPN alone", outside | VPN_NAME)
         vpn.stop()
     lab.expect("the original file is back", differs(RESOLV_CONF.read_text(), original))
+
+
+@scenario("added-name-server", "a VPN that adds a line at the top of /etc/resolv.conf, and later removes it")
+def added_name_server(lab):
+    vpn = lab.add_upstream(2, OUTSIDE_DOMAINS | VPN_NAME)
+    line = f"nameserver {vpn.address}\n"
+    lab.start()
+    lab.install()
+    installed = RESOLV_CONF.read_text()
+    RESOLV_CONF.write_text(line + installed)
+    lab.refresh()
+    lab.expect_lookups("while the VPN runs", lab.usual_names() | VPN_NAME, rounds=10)
+    lab.expect_check("passes", 0, "All is well")
+    RESOLV_CONF.write_text(RESOLV_CONF.read_text().replace(line, ""))
+    vpn.process.stop()
+    lab.refresh()
+    lab.expect_lookups("after it")
+    lab.expect("the installed file is back", differs(RESOLV_CONF.read_text(), installed))
 
 
 def listed_after_refresh(lab):

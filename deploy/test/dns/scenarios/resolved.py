@@ -150,11 +150,16 @@ def nss_resolve(lab, global_dns):
         lab.expect(f"{command} says who wins", [output] * (true not in output or untrue in output))
     lab.expect_check("says who wins", 0, true)
 
-    # A cached answer always wins the race.
-    run("resolvectl", "flush-caches")
-    run("resolvectl", "query", f"printer.{OWN_DOMAIN}")
-    winner = cluster_ip if global_dns else PRINTER_ADDRESS
-    lab.expect("that is what glibc gets", lab.lookup_problems(["lookup-glibc"], {"printer": winner}, 3))
+    def problems():
+        run("resolvectl", "flush-caches")
+        # A cached answer has a head start in the race.
+        run("resolvectl", "query", f"printer.{OWN_DOMAIN}")
+        return lab.lookup_problems(["lookup-glibc"], {"printer": cluster_ip if global_dns else PRINTER_ADDRESS}, 1)
+
+    if global_dns:
+        lab.expect("the Service always wins", [problem for _ in range(5) for problem in problems()])
+    else:
+        lab.eventually("the other machine can win", problems)
 
     Path("/etc/nsswitch.conf").write_text("passwd: files\ngroup: files\nhosts: files dns resolve\n")
     lab.expect_lookups("the Service with the advised order", {"printer": cluster_ip})

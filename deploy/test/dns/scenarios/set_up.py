@@ -44,6 +44,10 @@ def hidden_name(lab):
     expect_text(lab, "install warns", message, lab.install())
     lab.expect_check("warns", 0, message)
     lab.expect_lookups("the full name", {f"printer.{OWN_DOMAIN}": PRINTER_ADDRESS})
+    lab.create_service("nas")
+    Path("/etc/hosts").write_text("127.0.0.1 localhost n1\n10.0.0.77 nas\n10.0.0.78 printer\n")
+    winners = "can lead to another machine: printer (10.0.0.78), nas (10.0.0.77)"
+    expect_text(lab, "install says that /etc/hosts wins", winners, lab.install())
 
 
 @scenario("other-site", "a server with other upstreams, for a node and for a host without an agent")

@@ -49,6 +49,7 @@ const PURE: &[&str] = &[
     "agent/src/pods/workload/container.rs",
     "agent/src/pods/workload/desired.rs",
     "cli/src/host_dns/differences.rs",
+    "cli/src/host_dns/other_programs.rs",
     "cli/src/host_dns/plan.rs",
     "cli/src/host_dns/render.rs",
     "cli/src/host_dns/side_files.rs",

@@ -1,12 +1,25 @@
-//! Reads what `fairlead dns install` has recorded about the servers that a host lists. Pure.
+//! Reads what `fairlead dns install` has recorded about the name servers that a host lists. Pure.
 
-use super::{DROP_IN, HostFiles, has_line, recorded};
+use super::resolv_conf::Server;
+use super::{DROP_IN, HostFiles, has_line, parse, recorded};
 use std::net::IpAddr;
 
 /// A comment that records [`Records::allows_other_upstreams`].
 pub const OTHER_UPSTREAMS_COMMENT: &str = "# Members with other upstreams may be listed.";
 /// Starts the comment that records [`Records::left_out`].
 pub const LEFT_OUT_COMMENT: &str = "# Left out while their upstreams are not this host's:";
+/// Starts the comment in `/etc/resolv.conf` that names the [`added_servers`].
+pub const ADDED_COMMENT: &str = "# Another program has added these, and Fairlead asks them first:";
+
+/// Returns the name servers that a program such as a VPN client has put before Fairlead's, and has not removed again.
+#[must_use]
+pub fn added_servers(files: &HostFiles) -> Vec<Server> {
+    let current = files.resolv_conf.as_deref().filter(|_| files.is_resolv_conf_installed());
+    let listed = parse(current).servers;
+    let mut added = recorded(current.unwrap_or_default(), ADDED_COMMENT).unwrap_or_default();
+    added.retain(|server| listed.contains(server));
+    added
+}
 
 /// The comments of the installed `/etc/resolv.conf` or drop-in.
 #[derive(Debug)]
