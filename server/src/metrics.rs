@@ -1,4 +1,4 @@
-//! The names and help texts of the server's metrics. A test checks that they match docs/metrics.md and the output of a
+//! The names and help texts of the server's metrics. A test checks that they match docs/reference/metrics.md and the output of a
 //! running server.
 //!
 //! Counters and histograms are updated where the event occurs. Most gauges are set at scrape time by [`update_gauges`].

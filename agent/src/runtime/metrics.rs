@@ -1,7 +1,7 @@
 //! Names and help texts of the agent's metrics.
 //!
 //! Metrics that kube-proxy also has use its names, so that its dashboards work. A test checks this table against
-//! `docs/metrics.md` and against what a running agent exports.
+//! `docs/reference/metrics.md` and against what a running agent exports.
 
 use fairlead_proto::metric::{Metric, counter, gauge, histogram, labelled_counter};
 use std::time::SystemTime;

@@ -15,7 +15,7 @@ from cli.tests.differential.case import MERGE_PATCH, Case, Difference, Json, Mis
 from cli.tests.differential.control_plane import kubernetes
 
 HERE = Path(__file__).resolve().parent
-DOCUMENT = HERE.parents[2] / "docs/differences.md"
+DOCUMENT = HERE.parents[2] / "docs/reference/differences.md"
 CASES = "cli.tests.differential.cases"
 MODULES = sorted(path.stem for path in (HERE / "cases").glob("*.py"))
 CONCURRENT_CASES = 16
@@ -141,7 +141,7 @@ def replay(server: Server, modules: list[str]) -> list[str]:
         if not count:
             problems.append(f"the difference {name} no longer occurs")
         if f"`{name}`" not in document:
-            problems.append(f"the difference {name} is missing from docs/differences.md")
+            problems.append(f"the difference {name} is missing from docs/reference/differences.md")
     return problems
 
 

@@ -131,7 +131,7 @@ class Mismatch:
 
 @dataclass(frozen=True)
 class Difference:
-    """A deliberate difference. docs/differences.md must mention its name, and some case must show it."""
+    """A deliberate difference. docs/reference/differences.md must mention its name, and some case must show it."""
 
     name: str
     explains: Callable[[Mismatch], bool]

@@ -1,4 +1,4 @@
-"""The deliberate differences in the cases about the record kinds. docs/differences.md describes each."""
+"""The deliberate differences in the cases about the record kinds. docs/reference/differences.md describes each."""
 
 from cli.tests.differential.case import Difference, Json
 from cli.tests.differential.service_differences import accepted, difference, fields, invalid

@@ -1,4 +1,4 @@
-"""The deliberate differences in the cases about Services and metadata. docs/differences.md describes each."""
+"""The deliberate differences in the cases about Services and metadata. docs/reference/differences.md describes each."""
 
 import re
 from collections.abc import Callable

@@ -1,5 +1,5 @@
 //! Records the results of running Kubernetes clients against Fairlead, and generates the compatibility table in
-//! `docs/kubernetes.md` from them.
+//! `docs/reference/kubernetes.md` from them.
 //!
 //! Each client's results are stored in `cli/tests/conformance/CLIENT.txt`. A run with different results fails, unless
 //! `FAIRLEAD_WRITE_DOCS=1` is set, in which case it updates its file and the table.
@@ -70,7 +70,7 @@ impl ConformanceResults {
     pub fn record_works(&mut self, row: &str) {
         assert!(
             ROWS.iter().any(|(name, _)| *name == row),
-            "docs/kubernetes.md has no row {row:?} (cli/tests/conformance)"
+            "docs/reference/kubernetes.md has no row {row:?} (cli/tests/conformance)"
         );
         self.0.entry(row.to_owned()).or_default();
     }
@@ -167,10 +167,10 @@ fn note_number(notes: &mut Vec<String>, difference: &str) -> usize {
     notes.len()
 }
 
-/// Checks that the table in `docs/kubernetes.md` matches the recorded results, or rewrites it if
+/// Checks that the table in `docs/reference/kubernetes.md` matches the recorded results, or rewrites it if
 /// `FAIRLEAD_WRITE_DOCS=1`.
 pub fn check_document() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/kubernetes.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/kubernetes.md");
     // Lock the file, because several clients' tests may finish concurrently.
     let lock = std::fs::File::open(&path).unwrap();
     lock.lock().unwrap();
@@ -181,6 +181,9 @@ pub fn check_document() {
     if should_write_docs() {
         std::fs::write(&path, format!("{before}{TABLE_START}{rendered}{TABLE_END}{after}")).unwrap();
     } else {
-        assert_eq!(committed, rendered, "docs/kubernetes.md is stale; set FAIRLEAD_WRITE_DOCS=1 to update it");
+        assert_eq!(
+            committed, rendered,
+            "docs/reference/kubernetes.md is stale; set FAIRLEAD_WRITE_DOCS=1 to update it"
+        );
     }
 }

@@ -101,7 +101,7 @@ fn parse_steps(text: &str) -> Vec<Step> {
     steps
 }
 
-/// Returns the row of the table in `docs/kubernetes.md` that a command belongs to.
+/// Returns the row of the table in `docs/reference/kubernetes.md` that a command belongs to.
 fn table_row(arguments: &str) -> &str {
     let has_flag = |flag: &str| {
         arguments.split_whitespace().any(|argument| argument == flag || argument.starts_with(&format!("{flag}=")))

@@ -1,4 +1,4 @@
-//! Metric names are a stable interface. These tests check that the metric tables, `docs/metrics.md`, the source code
+//! Metric names are a stable interface. These tests check that the metric tables, `docs/reference/metrics.md`, the source code
 //! and the output of running processes agree.
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, free_port, service};
@@ -36,9 +36,9 @@ fn metrics_doc_matches_metric_tables() {
         render_table("Agent (`--listen-metrics`)", AGENT),
         render_table("DNS (servers and agents)", DNS)
     );
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/metrics.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/metrics.md");
     let actual = std::fs::read_to_string(path).unwrap_or_default();
-    assert!(actual == expected, "docs/metrics.md should be:\n{expected}");
+    assert!(actual == expected, "docs/reference/metrics.md should be:\n{expected}");
 }
 
 fn collect_sources(dir: &Path, texts: &mut Vec<String>) {

@@ -61,8 +61,8 @@ fn metric_names(expression: &str) -> BTreeSet<String> {
 
 #[test]
 fn dashboards_and_alerts_use_exactly_the_documented_metrics() {
-    // Read the metrics from docs/metrics.md. Each histogram has three series.
-    let document = read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/metrics.md"));
+    // Read the metrics from docs/reference/metrics.md. Each histogram has three series.
+    let document = read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/metrics.md"));
     let mut series = BTreeMap::new();
     for row in document.lines().filter(|line| line.starts_with("| `")) {
         let cells: Vec<&str> = row.split('|').map(|cell| cell.trim().trim_matches('`')).collect();
@@ -75,7 +75,7 @@ fn dashboards_and_alerts_use_exactly_the_documented_metrics() {
     let used: BTreeSet<String> =
         alert_expressions.chain(dashboard_expressions).flat_map(|expression| metric_names(&expression)).collect();
     let undocumented: Vec<_> = used.iter().filter(|name| !series.contains_key(*name)).collect();
-    assert!(undocumented.is_empty(), "used but not documented in docs/metrics.md: {undocumented:?}");
+    assert!(undocumented.is_empty(), "used but not documented in docs/reference/metrics.md: {undocumented:?}");
     let used_metrics: BTreeSet<&String> = used.iter().map(|name| &series[name]).collect();
     let unused: BTreeSet<&String> = series.values().filter(|metric| !used_metrics.contains(metric)).collect();
     assert!(unused.is_empty(), "not used by any dashboard or alert: {unused:?}");

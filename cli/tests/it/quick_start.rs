@@ -189,7 +189,7 @@ fn daemons_start_with_client_config_in_environment() {
 
 #[test]
 fn configuration_page_lists_every_daemon_flag() {
-    let page = read_project_file("docs/configuration.md");
+    let page = read_project_file("docs/reference/configuration.md");
     for daemon in ["server", "agent", "dev"] {
         let help = text(&run(Command::new(FAIRLEAD).args([daemon, "-h"]), "").stdout);
         let options = help.lines().filter(|line| line.starts_with("  -") || line.starts_with("      --"));

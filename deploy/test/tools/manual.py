@@ -10,8 +10,8 @@ from deploy.test.tools.machine import Machine
 
 
 def load_examples(heading: str) -> list[str]:
-    """Saves the files of a section of docs/tools.md, and returns its shell blocks."""
-    return _load((TOOLS_ROOT / "docs/tools.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0], ())
+    """Saves the files of a section of docs/recipes/tools.md, and returns its shell blocks."""
+    return _load((TOOLS_ROOT / "docs/recipes/tools.md").read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0], ())
 
 
 def load_recipe(name: str, *machines: Machine) -> list[str]:

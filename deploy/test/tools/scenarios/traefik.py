@@ -51,7 +51,7 @@ def expect_least_privilege(lab):
     lab.expect("the viewer role is not enough", differs(allowed("get", "secrets", "-n", NAMESPACE), False))
 
 
-@scenario("traefik", "Traefik routes HTTP and TLS by Ingress, set up as docs/tools.md says")
+@scenario("traefik", "Traefik routes HTTP and TLS by Ingress, set up as docs/recipes/tools.md says")
 def traefik(lab):
     create_user, start_traefik, publish = load_examples("HTTP and TLS with Traefik")
     lab.n1.add_loopback_address({4: ADDRESS})

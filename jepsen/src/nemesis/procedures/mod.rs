@@ -1,4 +1,4 @@
-//! Operator procedures, done with the commands that `docs/operations.md` gives.
+//! Operator procedures, done with the commands that `docs/guides/operations.md` gives.
 
 pub(crate) mod sequence;
 

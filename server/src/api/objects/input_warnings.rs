@@ -1,6 +1,6 @@
 //! Warnings about input that is accepted but ignored, ambiguous, or rejected by Kubernetes. Pure.
 //!
-//! Each warning starts with the field's path. `docs/differences.md` lists the input that Kubernetes rejects.
+//! Each warning starts with the field's path. `docs/reference/differences.md` lists the input that Kubernetes rejects.
 
 use fairlead_proto::convert::{is_dns1123_label, is_dns1123_subdomain, parse_ip};
 use fairlead_proto::v1::{Object, ObjectMeta, Service, ServiceSpec};
