@@ -73,14 +73,14 @@ engine_podman() {
   held "the one command that check and expose name makes containers endpoints"
 }
 
-# Follows the section "Rootless Podman" of docs/guides/workloads.md.
+# Follows the section "Rootless Podman" of docs/reference/workloads.md.
 engine_rootless() {
   local socket=/run/user/$alice_id/podman/podman.sock
   local as_alice="systemd-run --user --machine alice@ --quiet --wait --pipe -p KillMode=none"
   step "rootless podman"
   succeeds flh2 "useradd --create-home --uid $alice_id alice && loginctl enable-linger alice && systemctl start user@$alice_id"
   succeeds flh2 'systemctl --user --machine alice@ enable --now podman.socket'
-  sed -n '/^# .*rootless.conf$/,/^```$/p' ../../docs/guides/workloads.md | grep -v '```' |
+  sed -n '/^# .*rootless.conf$/,/^```$/p' ../../docs/reference/workloads.md | grep -v '```' |
     on flh2 'mkdir -p /etc/systemd/system/fairlead-agent.service.d; cat > /etc/systemd/system/fairlead-agent.service.d/rootless.conf'
   succeeds flh2 "echo FAIRLEAD_CONTAINER_SOCKET=/run/fairlead-podman.sock,$socket > /etc/default/fairlead-agent"
   succeeds flh2 'systemctl daemon-reload && systemctl restart fairlead-agent'
