@@ -119,7 +119,7 @@ expect_released_daemons() {
   done
 }
 
-# These functions follow "Go back to an older release" in docs/guides/operations.md.
+# These functions follow "Go back to an older release" in docs/guides/upgrade.md, with the changelog's steps.
 prepare_to_go_back() {
   local host
   for host in "$@"; do succeeds "$host" "fairlead join --address $($hosts address "$host")"; done

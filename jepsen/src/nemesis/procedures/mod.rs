@@ -1,4 +1,5 @@
-//! Operator procedures, done with the commands that `docs/guides/operations.md` gives.
+//! Operator procedures, done with the commands that the manual gives: `membership.md`, `backups.md`, `recovery.md`
+//! and `upgrade.md` in `docs/guides`, and `servers.md` and `snapshots.md` in `docs/reference`.
 
 pub(crate) mod sequence;
 

@@ -62,7 +62,7 @@ impl ProcedureKind {
     }
 }
 
-/// A procedure of `docs/guides/operations.md`, with its choices. Backups are numbered from 0.
+/// A procedure of the manual's pages that the parent module names, with its choices. Backups are numbered from 0.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Procedure {
     Add(Host),
