@@ -154,7 +154,7 @@ bench: bench-programs ## run bench-control-plane, DNS latency and bench-store (n
 bench-control-plane: bench-programs ## benchmark against Kubernetes and etcd, growth, the data path and real nodes (needs root; ARGS='--rows grpc')
 	@$(CONTROL_PLANE_BENCH) --results $(TARGET)/bench.json $(ARGS)
 
-bench-kubernetes: bench-programs ## benchmark writes, readiness to connection and memory against Kubernetes (needs root; CHART=1 redraws the README's chart)
+bench-kubernetes: bench-programs ## benchmark writes, readiness to connection and memory against Kubernetes (needs root; CHART=1 redraws the chart)
 	@$(CONTROL_PLANE_BENCH) --rows kubernetes --results $(TARGET)/bench.json $(ARGS)
 	$(if $(CHART),$(MODULE) deploy.bench.control_plane.chart $(TARGET)/bench.json docs/images/kubernetes.svg)
 
