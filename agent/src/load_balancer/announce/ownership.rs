@@ -4,8 +4,8 @@
 //! has yet to catch up. Times are durations since any fixed instant.
 //!
 //! `states` has the states, each with its data. Events come from the view and the servers (`view`), from other hosts
-//! (`network`) and from the timer (`steps`), and change the state through `transitions`. docs/design/failover.md lists
-//! every transition in one table; keep the two in step.
+//! (`network`) and from the timer (`steps`), and change the state through `transitions`. docs/design/load-balancers.md
+//! lists every transition in one table; keep the two in step.
 //!
 //! Invariants:
 //! - A node probes the address before it answers, and is silent while a machine that is not a node answers.
