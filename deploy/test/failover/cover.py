@@ -97,7 +97,7 @@ class Row:
     def exception(self, is_outside):
         """Returns why a client may fail for as long as the event lasts although it reaches the plain Service, or None.
 
-        docs/guides/failover.md has the same list.
+        docs/reference/failover.md has the same list.
         """
         fault = self.fault
         if fault.transient or fault.group in ("servers", "maintenance") or fault.variant == "echo":
