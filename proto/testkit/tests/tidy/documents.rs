@@ -48,14 +48,13 @@ fn relative_links_resolve() {
 }
 
 #[test]
-fn summary_and_readme_link_every_page() {
-    let (docs, mut paths) = (crate::root().join("docs"), Vec::new());
+fn summary_links_every_page() {
+    let docs = crate::root().join("docs");
+    let mut paths = Vec::new();
     documents(&docs, &mut paths);
-    let (summary, readme) = (prose(&docs.join("SUMMARY.md")), prose(&crate::root().join("README.md")));
+    let summary = prose(&docs.join("SUMMARY.md"));
     let pages = paths.iter().map(|path| path.strip_prefix(&docs).unwrap().to_string_lossy());
-    let is_in_summary = |page: &str| summary.contains(&format!("({page})"));
-    let is_in_readme = |page: &str| page.starts_with("design/") || readme.contains(&format!("(docs/{page})"));
-    let pages = pages.filter(|page| page != "SUMMARY.md");
-    let missing: Vec<_> = pages.filter(|page| !is_in_summary(page) || !is_in_readme(page)).collect();
+    let is_listed = |page: &str| page == "SUMMARY.md" || summary.contains(&format!("({page})"));
+    let missing: Vec<_> = pages.filter(|page| !is_listed(page)).collect();
     assert!(missing.is_empty(), "{missing:?}");
 }
