@@ -249,6 +249,9 @@ expect "the optional units are enabled" inside systemctl enable fairlead-podman.
 sh_in 'echo TOKEN=example > /etc/default/fairlead-address-hook'
 refuse "a unit has failed" inside systemd-run --wait --unit=fairlead-broken false
 sh_in 'install -D -o fairlead /dev/null /var/lib/fairlead/backups/kept.snapshot'
+expect "a unit has a drain, as after expose" sh_in 'cd /etc/systemd/system &&
+  printf "[Service]\nType=oneshot\nRemainAfterExit=yes\nExecStop=true\n[Install]\nWantedBy=shop.service\n" > fairlead-drain-shop.service &&
+  systemctl enable -q --now fairlead-drain-shop.service'
 expect "it is purged" inside dpkg -P fairlead
 expect "only the backups are kept, for root" sh_in 'cd /var/lib && [ -O fairlead/backups/kept.snapshot ] && rm -r fairlead/backups && rmdir fairlead'
 expect "no user is left" sh_in '! getent passwd fairlead && ! getent passwd fairlead-agent && ! getent group fairlead && ! getent group fairlead-agent'

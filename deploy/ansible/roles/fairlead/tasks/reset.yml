@@ -129,6 +129,26 @@
     state: absent
   when: fairlead_kept.stdout | default('') == ''
 
+- name: Find the units that drain exposed units, and their links
+  ansible.builtin.find:
+    paths: /etc/systemd/system
+    patterns: fairlead-drain-*.service
+    file_type: any
+    recurse: true
+  register: fairlead_drains
+
+- name: Stop the units that drain exposed units
+  ansible.builtin.systemd_service:
+    name: "{{ item }}"
+    state: stopped
+  loop: "{{ fairlead_drains.files | map(attribute='path') | map('basename') | unique }}"
+
+- name: Remove the units that drain exposed units
+  ansible.builtin.file:
+    path: "{{ item }}"
+    state: absent
+  loop: "{{ fairlead_drains.files | map(attribute='path') }}"
+
 - name: Remove files
   ansible.builtin.file:
     path: "{{ item }}"
