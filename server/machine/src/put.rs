@@ -161,6 +161,9 @@ fn update(
     }
     if let (Some(object::Kind::Service(new)), Some(old)) = (&mut object.kind, current.as_service()) {
         service::complete(txn.state, new, Some(old)).map_err(|error| error.into_rejection(&key))?;
+        if let Some(collision) = crate::balancer::allocate::check_shared_ports(txn.state, &key, old, new) {
+            return Err(outcome::invalid(&key, &[collision]));
+        }
     }
     if let Some(object::Kind::AddressPool(new)) = &mut object.kind {
         pools::complete(txn.state, &key, new)?;

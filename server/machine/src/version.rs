@@ -88,6 +88,9 @@ pub(crate) const USERS_VERSION: u32 = 22;
 /// The machine version from which a Node records since when it is drained, and whether it has drained itself.
 pub(crate) const OWN_DRAIN_VERSION: u32 = 22;
 
+/// The machine version from which a Service cannot be changed to collide with another on their shared address.
+pub(crate) const SHARED_PORTS_VERSION: u32 = 22;
+
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
 /// [`MACHINE_VERSION`] and adding a case to `version_of_fields`. An annotation has its version in the table of annotations.
 #[must_use]

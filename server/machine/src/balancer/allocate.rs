@@ -9,11 +9,11 @@
 use super::pools;
 use crate::State;
 use crate::balancer_index::entries::{self, User};
-use crate::version::FALLBACKS_VERSION;
+use crate::version::{FALLBACKS_VERSION, SHARED_PORTS_VERSION};
 use fairlead_proto::model::pool::reason;
-use fairlead_proto::model::{Key, annotations};
+use fairlead_proto::model::{Invalid, Key, annotations};
 use fairlead_proto::mutant::{self, FailoverMutant};
-use fairlead_proto::v1::{AddressPool, Service, SkippedAddress};
+use fairlead_proto::v1::{AddressPool, Service, ServicePort, SkippedAddress};
 use std::net::IpAddr;
 
 /// Maximum number of Services that share one address.
@@ -61,6 +61,46 @@ pub(super) fn allocate(state: &State, key: &Key, service: &Service) -> Allocatio
         }
     }
     allocation
+}
+
+/// Reports a port of the `new` version of a Service that another Service has on their shared address. One of them would
+/// have to give that address up.
+pub(crate) fn check_shared_ports(state: &State, key: &Key, old: &Service, new: &Service) -> Option<Invalid> {
+    let group = entries::sharing_group(new).filter(|_| entries::uses_pools(new))?;
+    if state.machine_version() < SHARED_PORTS_VERSION {
+        return None;
+    }
+    let wishes = |service| (entries::requested_addresses(service), entries::requested_pool(service));
+    let granted = (wishes(old) != wishes(new)).then(|| allocate_as_requested(state, key, new));
+    let is_moving = granted.is_some_and(|granted| granted.shortage.is_none());
+    let held = old.assignments.iter().filter_map(|assignment| assignment.ip.parse::<IpAddr>().ok());
+    for address in held.filter(|_| !is_moving) {
+        for holder in state.balancers().holders(address).filter(|holder| *holder != key) {
+            let object = state.get(holder);
+            let other = object.as_ref().and_then(|object| object.as_service());
+            let other = other.filter(|other| entries::sharing_group(other).as_ref() == Some(&group));
+            if let Some((index, port)) = other.and_then(|other| first_common_port(new, other)) {
+                let detail = format!(
+                    "Service {} uses {}/{} on the shared address {address}; choose another port, or remove the {} \
+                     annotation to get another address",
+                    holder.name,
+                    port.port,
+                    port.protocol,
+                    annotations::ALLOW_SHARED_IP
+                );
+                return Some(Invalid::invalid(format!("spec.ports[{index}].port"), port.port, &detail));
+            }
+        }
+    }
+    None
+}
+
+/// Returns the first port of `service` that `other` has too, with its index.
+fn first_common_port<'a>(service: &'a Service, other: &Service) -> Option<(usize, &'a ServicePort)> {
+    let others = &other.spec.as_ref()?.ports;
+    let is_common =
+        |own: &ServicePort| others.iter().any(|port| port.port == own.port && port.protocol == own.protocol);
+    service.spec.as_ref()?.ports.iter().enumerate().find(|(_, own)| is_common(own))
 }
 
 /// Returns whether the Service waits for others that in turn wait for the address that it has `held`. One has to let go.
@@ -246,9 +286,7 @@ impl<'a> Request<'a> {
             let hint = if holder.namespace == self.key.namespace { hint.as_str() } else { "" };
             return Some(format!("assigned to {}{hint}", self.describe(holder)));
         }
-        let (own, others) = (&self.service.spec.as_ref()?.ports, &other.spec.as_ref()?.ports);
-        let port =
-            own.iter().find(|own| others.iter().any(|port| port.port == own.port && port.protocol == own.protocol))?;
+        let (_, port) = first_common_port(self.service, other)?;
         Some(format!("assigned to {}, which also uses port {}/{}", self.describe(holder), port.port, port.protocol))
     }
 

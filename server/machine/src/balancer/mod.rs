@@ -9,7 +9,7 @@
 //! - No Service waits while an address that it could have is free, and no address lacks a node while one is eligible.
 //! - No Layer2 address lacks a successor while a node is eligible as one.
 
-mod allocate;
+pub(crate) mod allocate;
 mod election;
 pub(crate) mod moves;
 pub(crate) mod owners;

@@ -138,10 +138,29 @@ fn address_is_shared_only_within_a_group_and_on_distinct_ports() {
     stranger.metadata.as_mut().unwrap().namespace = "x".into();
     let status = world.create(stranger).as_service().unwrap().status.clone().unwrap();
     assert_eq!(status.conditions[0].message, "192.0.2.200 is assigned to a Service in another namespace");
-    // The Service that changes gives way, and a pending one takes the port that it freed.
-    world.update(sharing("a", "k", 81));
-    assert_eq!(["a", "b", "c"].map(|name| ingress(&world, name)), ["", "192.0.2.200", "192.0.2.200"]);
+    // A pending Service takes the port that another frees.
+    world.update(sharing("a", "k", 83));
+    assert_eq!(["a", "b", "c"].map(|name| ingress(&world, name)), ["192.0.2.200"; 3]);
     assert_eq!(counts(&world, "lan"), (1, 0));
+}
+
+#[test]
+fn change_that_collides_on_a_shared_address_is_refused() {
+    let mut world = world_with_pool("192.0.2.200-192.0.2.201");
+    world.create(sharing("a", "k", 80));
+    world.create(sharing("b", "k", 81));
+    let requesting = |address: &str| {
+        load_balancer("a", &[(ALLOW_SHARED_IP, "k"), (LOAD_BALANCER_IPS, address)], |spec| {
+            spec.ports = vec![port("", 81)]
+        })
+    };
+    for colliding in [sharing("a", "k", 81), requesting("192.0.2.200"), requesting("198.51.100.1")] {
+        let (_, message) = world.expect_rejection(update_command(colliding));
+        assert!(message.contains("Service b uses 81/TCP on the shared address 192.0.2.200"), "{message}");
+        assert_eq!(["a", "b"].map(|name| ingress(&world, name)), ["192.0.2.200"; 2]);
+    }
+    world.update(requesting("192.0.2.201"));
+    assert_eq!(["a", "b"].map(|name| ingress(&world, name)), ["192.0.2.201", "192.0.2.200"]);
 }
 
 #[test]
