@@ -3,7 +3,8 @@
 //!
 //! A conflict is detected in the entry that creates it, before any endpoint uses the address. It is reported as a
 //! condition on the object that came later, and the earlier object keeps serving. Only a pod whose node
-//! [owns](crate::node_addresses) the address takes it from an earlier one.
+//! [owns](crate::node_addresses) the address takes it from an earlier one, or a pod whose node can still probe an
+//! [outside machine](crate::outside_machines).
 //!
 //! Invariants: among the pods that claim an address, those of exactly one existing node lack the conflict condition
 //! ([`address_conflict_type`]). No two nodes without [`CIDR_CONFLICT`] overlap. The conditions are therefore also the
@@ -16,6 +17,7 @@ use crate::derive::IPV6_CONFLICT;
 use crate::derive::address_conflict_type;
 use crate::derive::{self, claimed_addresses, has_condition, node_of};
 use crate::node_addresses::{Ownership, ownership, pod_cidrs};
+use crate::outside_machines;
 use crate::ranges::Stack;
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Condition, Kind, Node, Pod};
@@ -29,8 +31,8 @@ pub(super) fn update_pod_conditions(state: &State, pod: &mut Pod, now: &str) {
     let condition_types = [Some(ADDRESS_CONFLICT), (stack == Stack::Dual).then_some(IPV6_CONFLICT)];
     for condition_type in condition_types.into_iter().flatten() {
         let address = claimed.iter().find(|address| address_conflict_type(**address, stack) == condition_type);
-        let message = address.and_then(|address| find_address_conflict(state, pod, *address));
-        set_pod_conflict(pod, condition_type, message, now);
+        let conflict = address.and_then(|address| find_address_conflict(state, pod, *address));
+        set_pod_conflict(pod, condition_type, conflict, now);
     }
 }
 
@@ -82,8 +84,8 @@ pub(super) fn pods_to_update(state: &State, address: IpAddr, now: &str) -> Vec<P
     for pod in &pods {
         let blocked = node_exists(state, pod) && node_of(pod) != holder_node;
         let mut updated = (*pod).clone();
-        let message = holder_pod.filter(|_| blocked).map(|holder_pod| conflict_message(pod, holder_pod, address));
-        set_pod_conflict(&mut updated, condition_type, message, now);
+        let conflict = holder_pod.filter(|_| blocked).map(|holder| Conflict::new(state, pod, holder, address));
+        set_pod_conflict(&mut updated, condition_type, conflict, now);
         if updated != **pod {
             changed.push(updated);
         }
@@ -104,14 +106,15 @@ pub(super) fn set_condition(conditions: &mut Vec<Condition>, mut new: Condition)
     }
 }
 
-fn set_pod_conflict(pod: &mut Pod, condition_type: &str, message: Option<String>, now: &str) {
+fn set_pod_conflict(pod: &mut Pod, condition_type: &str, conflict: Option<Conflict>, now: &str) {
     let is_set =
         pod.status.iter().flat_map(|status| &status.conditions).any(|condition| condition.r#type == condition_type);
-    if message.is_none() && !is_set {
+    if conflict.is_none() && !is_set {
         return;
     }
+    let (reason, message) = conflict.map(|conflict| (conflict.reason, conflict.message)).unzip();
     let status = pod.status.get_or_insert_default();
-    set_or_remove_condition(&mut status.conditions, condition_type, "AddressInUse", message, now);
+    set_or_remove_condition(&mut status.conditions, condition_type, reason.unwrap_or_default(), message, now);
 }
 
 fn set_node_conflict(node: &mut Node, message: Option<String>, now: &str) {
@@ -151,8 +154,8 @@ fn set_or_remove_condition(
     );
 }
 
-/// Returns the conflict message if a pod on another node already holds `address`.
-fn find_address_conflict(state: &State, pod: &Pod, address: IpAddr) -> Option<String> {
+/// Returns the conflict if a pod on another node already holds `address`.
+fn find_address_conflict(state: &State, pod: &Pod, address: IpAddr) -> Option<Conflict> {
     if state.is_uncontested(address, node_of(pod)) || !node_exists(state, pod) {
         return None;
     }
@@ -165,16 +168,33 @@ fn find_address_conflict(state: &State, pod: &Pod, address: IpAddr) -> Option<St
             && node_exists(state, other)
             && claim(state, other, address) >= claim(state, pod, address)
     });
-    candidates.next().map(|other| conflict_message(pod, other, address))
+    candidates.next().map(|other| Conflict::new(state, pod, other, address))
 }
 
-fn conflict_message(pod: &Pod, holder_pod: &Pod, address: IpAddr) -> String {
-    format!(
-        "address {address} on node {:?} is also that of pod \"{}\" on node {:?}: give the nodes pod networks that don't overlap, or publish a hostPort",
-        node_of(pod).unwrap_or_default(),
-        namespaced_name(holder_pod),
-        node_of(holder_pod).unwrap_or_default(),
-    )
+/// Why a pod is not an endpoint at an address.
+struct Conflict {
+    reason: &'static str,
+    message: String,
+}
+
+impl Conflict {
+    fn new(state: &State, pod: &Pod, holder: &Pod, address: IpAddr) -> Self {
+        let holder_name = namespaced_name(holder);
+        let holder_node = node_of(holder).unwrap_or_default();
+        if outside_machines::is_outside(state, pod) && outside_machines::is_outside(state, holder) {
+            let message = format!(
+                "pod \"{holder_name}\" on node {holder_node:?} already stands for {address}; this one takes over while \
+                 that node is drained or down"
+            );
+            return Self { reason: outside_machines::STANDS_BY, message };
+        }
+        let node = node_of(pod).unwrap_or_default();
+        let message = format!(
+            "address {address} on node {node:?} is also that of pod \"{holder_name}\" on node {holder_node:?}: give the \
+             nodes pod networks that don't overlap, or publish a hostPort"
+        );
+        Self { reason: "AddressInUse", message }
+    }
 }
 
 /// Returns the conflict message if the node's pod CIDR overlaps that of a node that has no conflict itself.
@@ -204,8 +224,18 @@ pub(super) fn pod_cidrs_differ(old: Option<&Node>, new: Option<&Node>) -> bool {
     old.map(pod_cidrs).unwrap_or_default() != new.map(pod_cidrs).unwrap_or_default()
 }
 
-fn claim(state: &State, pod: &Pod, address: IpAddr) -> Ownership {
-    ownership(state, node_of(pod).unwrap_or_default(), address)
+/// How a pod is entitled to an address. The greatest wins.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Claim {
+    ownership: Ownership,
+    is_in_service: bool,
+}
+
+fn claim(state: &State, pod: &Pod, address: IpAddr) -> Claim {
+    Claim {
+        ownership: ownership(state, node_of(pod).unwrap_or_default(), address),
+        is_in_service: !outside_machines::needs_successor(state, pod),
+    }
 }
 
 fn is_blocked(pod: &Pod, condition: &str) -> bool {

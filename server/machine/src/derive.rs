@@ -5,7 +5,7 @@
 //!
 //! A pod contributes at most one endpoint or, in a dual-stack cluster, one for each of the Service's families (see
 //! [`endpoints`]). Its endpoints do not depend on other pods, which makes incremental updates cheap. Only afterwards does
-//! `tiers` put some on standby.
+//! `tiers` put some on standby, and `outside_machines` keep some as a last resort.
 //!
 //! The rules are those of the Kubernetes EndpointSlice controller, with one addition: an address is excluded if it is
 //! in a conflicting pod CIDR or belongs to a pod on another node, because packets to it might reach the wrong pod.

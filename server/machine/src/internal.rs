@@ -8,6 +8,7 @@ use fairlead_proto::v1::{Kind, Pod};
 
 pub use crate::access_commands::users::{is_news, user_certificates};
 pub use crate::history::entries::{HistoryEntry, entries_after};
+pub use crate::outside_machines::{STANDS_BY, is_outside_machine};
 
 /// The machine version from which users' certificates are recorded, and a user can be deleted.
 pub const USERS_VERSION: u32 = crate::version::USERS_VERSION;

@@ -44,6 +44,7 @@ mod node_addresses;
 mod nodes;
 mod outages;
 mod outcome;
+mod outside_machines;
 mod packed;
 pub mod pod_network;
 mod pod_network_commands;

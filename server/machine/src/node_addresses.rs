@@ -18,9 +18,11 @@ pub(super) enum Ownership {
 }
 
 pub(super) fn ownership(state: &State, node: &str, address: IpAddr) -> Ownership {
-    let Some(node) = state.node(node).filter(|_| state.machine_version() >= LIMITS_VERSION) else {
-        return Ownership::None;
-    };
+    let node = state.node(node).filter(|_| state.machine_version() >= LIMITS_VERSION);
+    node.map_or(Ownership::None, |node| ownership_by(node, address))
+}
+
+pub(super) fn ownership_by(node: &Node, address: IpAddr) -> Ownership {
     if addresses(node).any(|own| own == address) {
         Ownership::OwnAddress
     } else if owned_cidrs(node).iter().any(|cidr| cidr.contains(&address)) {

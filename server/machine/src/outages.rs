@@ -7,6 +7,8 @@
 //! | shutdown | not ready | kept |
 //! | lost | not ready | cut |
 //!
+//! The pod of a machine outside the cluster never gets further than "host unreachable".
+//!
 //! Within one lease epoch an outage only moves down this table. Only NodeUp ends it.
 //!
 //! A host that *may return* is silent and not yet dead. It keeps its Routed addresses, and a Service's single active
@@ -16,6 +18,7 @@ use crate::conflicts::set_condition;
 use crate::derive::{self, AGENT_NOT_RESPONDING, HOST_UNREACHABLE, NODE_SHUTDOWN};
 use crate::nodes::condition;
 use crate::outcome::CommandResult;
+use crate::outside_machines;
 use crate::transaction::Transaction;
 use fairlead_proto::internal::v1::{ExpireNode, LeaseEpoch, NodeOutage};
 use fairlead_proto::model::ObjectRef;
@@ -67,12 +70,16 @@ fn mark_pods(txn: &mut Transaction<'_>, node: &str, not_ready: &Condition, repla
             && existing.status == "False"
             && replaced.is_none_or(|replaced| replaced.reason != existing.reason)
     };
+    let message =
+        format!("node {node:?} is down, so nothing probes this machine; it is used if no other endpoint is ready");
+    let not_probed = condition(READY, "False", HOST_UNREACHABLE, &message, &not_ready.last_transition_time);
     let pods: Vec<ObjectRef> = txn.state.pods_on_node(node).collect();
     for pod in pods.iter().filter_map(|object| object.as_pod()).filter(|pod| !derive::is_finished(pod)) {
+        let is_outside = outside_machines::is_outside(txn.state, pod);
         let mut pod = pod.clone();
         let status = pod.status.get_or_insert_default();
         if !status.conditions.iter().any(has_own_reason) {
-            set_condition(&mut status.conditions, not_ready.clone());
+            set_condition(&mut status.conditions, if is_outside { not_probed.clone() } else { not_ready.clone() });
             txn.write(pod.into());
         }
     }

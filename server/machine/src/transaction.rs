@@ -11,6 +11,7 @@ mod upgrade;
 
 use crate::balancer::{self, Backlog};
 use crate::balancer_index::entries::member_entries;
+use crate::outside_machines;
 use crate::quota;
 use crate::same_spec::same_spec;
 use crate::state::Selection;
@@ -369,6 +370,10 @@ impl<'a> Transaction<'a> {
     fn mark_node(&mut self, name: &str, old: Option<&Node>, new: Option<&Node>) {
         self.dirty.pod_cidrs_changed |= conflicts::pod_cidrs_differ(old, new);
         let owns_others = self.state.machine_version() >= LIMITS_VERSION && node_addresses::differ(old, new);
+        if old.is_some_and(outside_machines::is_out_of_service) != new.is_some_and(outside_machines::is_out_of_service)
+        {
+            self.mark_outside_machines(name);
+        }
         if !owns_others && derive::same_for_endpoints(old, new, self.state.rules()) {
             return;
         }
@@ -376,6 +381,15 @@ impl<'a> Transaction<'a> {
         for pod in pods.iter().filter_map(|object| object.as_pod()) {
             self.mark_services_of(pod);
             if owns_others || old.is_some() != new.is_some() {
+                self.dirty.addresses.extend(derive::claimed_addresses(pod, self.state.rules()));
+            }
+        }
+    }
+
+    /// Marks the addresses of the outside machines that a node declares, because another node may take them over.
+    fn mark_outside_machines(&mut self, node: &str) {
+        for object in self.state.pods_on_node(node) {
+            if let Some(pod) = object.as_pod().filter(|pod| outside_machines::is_outside(self.state, pod)) {
                 self.dirty.addresses.extend(derive::claimed_addresses(pod, self.state.rules()));
             }
         }

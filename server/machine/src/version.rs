@@ -91,6 +91,9 @@ pub(crate) const OWN_DRAIN_VERSION: u32 = 22;
 /// The machine version from which a Service cannot be changed to collide with another on their shared address.
 pub(crate) const SHARED_PORTS_VERSION: u32 = 22;
 
+/// The machine version from which a machine outside the cluster outlasts the node that declares it.
+pub(crate) const OUTSIDE_MACHINES_VERSION: u32 = 22;
+
 /// Returns the machine version that a command requires. Adding a command, or a field to one, requires raising
 /// [`MACHINE_VERSION`] and adding a case to `version_of_fields`. An annotation has its version in the table of annotations.
 #[must_use]

@@ -137,6 +137,7 @@ pub fn pod_item(pod: &Pod) -> Pod {
         spec: pod.spec.clone(),
         status: Some(PodStatus {
             phase: status.phase,
+            host_ip: status.host_ip,
             pod_ip: status.pod_ip,
             pod_ips: status.pod_ips,
             conditions: ready

@@ -442,7 +442,10 @@ pub fn desired_pods(sources: &SourceStates, node: &str, now_ms: u64, owners: &Ow
                 desired.add(*source, &workload, sources, node, now_ms);
             }
         } else {
-            sorted.into_iter().for_each(|workload| desired.add(*source, workload, sources, node, now_ms));
+            for workload in sorted {
+                let outside = owners.with_outside_run(workload, node).filter(|_| *source == Source::File);
+                desired.add(*source, outside.as_ref().unwrap_or(workload), sources, node, now_ms);
+            }
         }
     }
     desired.problems.sort();

@@ -17,9 +17,14 @@ use std::collections::{BTreeMap, BTreeSet};
 /// Length of the hash in a replica's name.
 const HASH_DIGITS: usize = 8;
 
-/// The container that each pod name belongs to, by source and origin.
+/// What the node's present pods mean for the desired ones.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Owners(BTreeMap<NamespacedName, (Source, String)>);
+pub struct Owners {
+    /// The container that each pod name belongs to, by source and origin.
+    containers: BTreeMap<NamespacedName, (Source, String)>,
+    /// The run of each pod that a file declares at another address than the node's.
+    outside_runs: BTreeMap<NamespacedName, String>,
+}
 
 impl Owners {
     /// Reads the owners from the node's pods. `chosen` adds earlier choices whose pods are not in the view yet.
@@ -40,12 +45,29 @@ impl Owners {
             }
         }
         owners.retain(|_, (source, _)| ENGINES.contains(source));
-        Self(owners)
+        let outside_runs = current_pods.iter().filter_map(|(name, pod)| Some((name.clone(), outside_run(pod, node)?)));
+        Self { containers: owners, outside_runs: outside_runs.collect() }
+    }
+
+    /// Returns the `workload` of a file with the run that its pod has, if it is a machine outside the cluster. A boot of
+    /// this host is no new run of that machine, and a new pod would cut its connections.
+    pub(super) fn with_outside_run(&self, workload: &Workload, node: &str) -> Option<Workload> {
+        let run = self.outside_runs.get(&pod_name(workload, node))?;
+        let has_address = workload.form.pod.status.as_ref().is_some_and(|status| !status.pod_ips.is_empty());
+        has_address.then(|| Workload { run: run.clone(), ..workload.clone() })
     }
 
     fn origin(&self, source: Source, name: &NamespacedName) -> Option<&str> {
-        self.0.get(name).filter(|(owner, _)| *owner == source).map(|(_, origin)| origin.as_str())
+        self.containers.get(name).filter(|(owner, _)| *owner == source).map(|(_, origin)| origin.as_str())
     }
+}
+
+fn outside_run(pod: &Pod, node: &str) -> Option<String> {
+    let annotations = WorkloadAnnotations::from_pod(pod, node).filter(|found| found.source == Source::File)?;
+    let status = pod.status.as_ref()?;
+    let is_elsewhere = !status.host_ip.is_empty() && status.pod_ip != status.host_ip;
+    let is_terminating = pod.metadata.as_ref().is_some_and(|metadata| !metadata.deletion_timestamp.is_empty());
+    (is_elsewhere && !is_terminating).then(|| annotations.run.to_owned())
 }
 
 /// Returns an engine's workloads, each with a unique name, in order of precedence. `workloads` is sorted by origin, and

@@ -175,7 +175,13 @@ impl<'a> ServiceChecks<'a> {
         };
         Self {
             facts,
-            selected_pods: facts.pods.iter().map(Arc::as_ref).filter(matches).collect(),
+            selected_pods: facts
+                .pods
+                .iter()
+                .map(Arc::as_ref)
+                .filter(matches)
+                .filter(|pod| !pods::stands_by(pod))
+                .collect(),
             endpoints: facts.endpoints.as_ref().map_or(&[], |record| record.endpoints.as_slice()),
             spec,
         }

@@ -24,7 +24,7 @@ use caller::Caller;
 use clap::Args;
 use fairlead_proto::model::{Key, annotations};
 use fairlead_proto::v1::{Kind, Object, WriteEffect, object};
-use fairlead_server::machine::internal::DRAINED_BY_ITSELF;
+use fairlead_server::machine::internal::{DRAINED_BY_ITSELF, is_outside_machine};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -280,10 +280,16 @@ impl Drain<'_> {
         }
     }
 
+    /// Returns the pods that a drain of `node` takes out of service. A machine that the node only probes is not among them.
     async fn stored_pods_on(&self, node: &str) -> Result<Vec<Object>, Failure> {
         let filter =
             Filter { fields: format!("spec.nodeName={node}"), chunk_size: DEFAULT_CHUNK_SIZE, ..Filter::default() };
-        self.caller.list_stored(&PODS, &filter).await
+        let mut pods = self.caller.list_stored(&PODS, &filter).await?;
+        let node = self.caller.get_object(&Key::new(Kind::Node, "", node)).await?;
+        let is_outside =
+            |pod: &Object| pod.as_pod().zip(node.as_node()).is_some_and(|(pod, node)| is_outside_machine(pod, node));
+        pods.retain(|pod| !is_outside(pod));
+        Ok(pods)
     }
 
     async fn pods_on_node(&self, node: &str) -> Result<Vec<PodName>, Failure> {

@@ -10,6 +10,7 @@ from deploy.test.failover.scenarios import (  # noqa: F401
     harmless_probes,
     health,
     last_resorts,
+    outside_machines,
     pairs,
     priorities,
     random_faults,

@@ -15,6 +15,7 @@ mod lifecycle;
 mod node_addresses;
 mod nodes;
 mod outages;
+mod outside_machines;
 mod owners;
 mod pod_network;
 mod pools;

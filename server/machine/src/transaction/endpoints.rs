@@ -3,7 +3,7 @@
 use super::{DirtyScope, Transaction};
 use crate::large_endpoints::{must_be_large, remove_unchanged};
 use crate::state::Selection;
-use crate::{Packed, derive, expansion, slices, tiers};
+use crate::{Packed, derive, expansion, outside_machines, slices, tiers};
 use fairlead_proto::model::{Key, ObjectRef};
 use fairlead_proto::v1::{Endpoint, Endpoints, Kind, ObjectMeta, Service};
 use fairlead_proto::view::EndpointId;
@@ -80,6 +80,7 @@ impl Transaction<'_> {
         };
         derive::limit_to_version(&mut record.endpoints, self.state.machine_version());
         if record.derived {
+            outside_machines::keep_as_last_resort(self.state, service, &mut record.endpoints);
             let twin =
                 matches!(scope, DirtyScope::All).then(|| tiers::endpoints_of_twin(self.state, service)).flatten();
             let previous = twin.as_ref().and_then(|twin| twin.as_endpoints()).or(old);

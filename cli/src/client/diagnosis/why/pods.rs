@@ -3,6 +3,7 @@
 use super::protocol_or_tcp;
 use crate::client::changes::abbreviate;
 use fairlead_proto::v1::{Pod, PodStatus};
+use fairlead_server::machine::internal::STANDS_BY;
 use fairlead_server::machine::{ADDRESS_CONFLICT, IPV6_CONFLICT};
 use std::collections::BTreeMap;
 
@@ -43,6 +44,11 @@ pub fn not_ready_reason(pod: &Pod) -> Option<String> {
     let output = abbreviate(&ready.message.split_whitespace().collect::<Vec<_>>().join(" "), MAX_PROBE_OUTPUT_CHARS);
     let reason = if ready.reason.is_empty() { "not ready" } else { &ready.reason };
     Some(if output.is_empty() { reason.to_owned() } else { format!("{reason}: {output}") })
+}
+
+/// Returns whether a pod only waits to take an outside machine over from another node's pod.
+pub(super) fn stands_by(pod: &Pod) -> bool {
+    pod.status.iter().flat_map(|status| &status.conditions).any(|condition| condition.reason == STANDS_BY)
 }
 
 /// Returns the reason a pod is no endpoint if a pod on another node has its address.
