@@ -215,8 +215,8 @@ impl<B: Body<Data = Bytes> + Unpin + Send + 'static> PermitBody<B> {
         if permit.unread_bytes == 0 {
             return Self::Small(body, permit);
         }
-        let timeout =
-            RESPONSE_READ_TIMEOUT.max(crate::raft::rate::transfer_allowance(permit.unread_bytes) / SOLE_READER_FACTOR);
+        let timeout = RESPONSE_READ_TIMEOUT
+            .max(crate::raft::peers::rate::transfer_allowance(permit.unread_bytes) / SOLE_READER_FACTOR);
         let state = Arc::new(Mutex::new(LargeBodyState::Waits(body, Bytes::new(), permit)));
         let weak_state = Arc::downgrade(&state);
         tokio::spawn(async move {

@@ -4,7 +4,7 @@
 //! would report a broken connection instead of its error.
 
 use crate::kube::failure::{Failure, too_many_requests};
-use crate::raft::rate::transfer_allowance;
+use crate::raft::peers::rate::transfer_allowance;
 use axum::body::Body;
 use axum::http::request::Parts;
 use axum::http::{HeaderValue, Response, Version, header};

@@ -1,8 +1,8 @@
 //! The leader's side of a replication stream: measures the link, and gives the stream up only if it makes no progress.
 
-use crate::raft::connections::Connection;
 use crate::raft::network::{AppendResult, decode_append_response, network_error, status_to_rpc_error};
-use crate::raft::rate::{MIN_SAMPLE_BYTES, Rate};
+use crate::raft::peers::connections::Connection;
+use crate::raft::peers::rate::{MIN_SAMPLE_BYTES, Rate};
 use crate::storage::with_batch_bytes;
 use fairlead_proto::internal::v1::{AppendRequest, AppendResponse};
 use fairlead_proto::lock::MutexExt as _;

@@ -4,7 +4,7 @@
 //! waits here costs nothing, and can still be refused. Small and large writes are counted apart, so that a bulk upload
 //! does not hold back a node's lease.
 
-use crate::raft::rate::Rate;
+use crate::raft::peers::rate::Rate;
 use fairlead_proto::lock::MutexExt as _;
 use std::collections::HashSet;
 use std::ops::RangeInclusive;

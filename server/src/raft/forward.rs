@@ -7,7 +7,7 @@
 //! own write, unless [`LOCAL_APPLY_TIMEOUT`] expires first.
 
 use crate::pki::Identity;
-use crate::raft::connections::Connection;
+use crate::raft::peers::connections::Connection;
 use crate::raft::peers::{Peers, peer_client, was_never_sent};
 use crate::raft::propose::{PROPOSAL_TIMEOUT, forwarding_allowance};
 use crate::raft::service::PeerService;

@@ -4,7 +4,7 @@
 //! Invariant: a stream is reused only if every heartbeat on it has been answered, so a response always belongs to the
 //! latest one. Linearizable reads depend on that.
 
-use crate::raft::connections::Connection;
+use crate::raft::peers::connections::Connection;
 use crate::raft::service::{PeerService, split_request};
 use fairlead_proto::internal::v1::peer_health_client::PeerHealthClient;
 use fairlead_proto::internal::v1::peer_heartbeats_client::PeerHeartbeatsClient;

@@ -4,36 +4,28 @@
 //! `network` adapt openraft, `timers` schedules heartbeats and elections, and `service` implements the peer API. Only
 //! this module and `storage`, which defines the Raft type parameters, depend on openraft.
 
-mod addresses;
 mod append_stream;
 mod backlog;
 mod config;
-mod connections;
 mod core_state;
-mod data_link;
 mod disk_stall;
 mod drained;
 mod election_timer;
 mod fast_failover;
 pub mod fence;
 mod forward;
-mod greeting;
 mod hand_over;
 pub(crate) mod health;
 mod health_check;
 mod heartbeat;
 mod heartbeat_stream;
-mod link_monitor;
-mod links;
 mod liveness;
 pub mod membership;
 mod messages;
 mod network;
 pub(crate) mod peers;
-mod pings;
 mod propose;
 pub mod proposer;
-pub(crate) mod rate;
 mod read;
 mod read_stream;
 mod rejoin;
@@ -122,7 +114,7 @@ struct Inner {
     cut_off: Arc<Notify>,
     read_record: Mutex<health::ReadRecord>,
     /// Tracks the members' addresses and data versions.
-    greeter: Arc<greeting::Greeter>,
+    greeter: Arc<peers::greeting::Greeter>,
     /// Serializes membership changes.
     membership_lock: tokio::sync::Mutex<()>,
     /// Trace contexts of recently applied changes.

@@ -1,9 +1,9 @@
 //! openraft's network layer, implemented over the `Peer` gRPC service. [`messages`] defines the encodings.
 
 use crate::raft::append_stream::{AppendResponses, Outstanding, RequestSource};
-use crate::raft::connections::Connection;
 use crate::raft::heartbeat_stream::{self, HeartbeatRoute};
 use crate::raft::messages::{self, encode_append_request, encode_vote_request};
+use crate::raft::peers::connections::Connection;
 use crate::raft::peers::{Peers, peer_client};
 use crate::storage::raft_types::{MemberAddress, TypeConfig, Vote};
 use crate::storage::{SnapshotFile, codec};

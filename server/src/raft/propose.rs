@@ -7,7 +7,7 @@
 
 use crate::raft::Consensus;
 use crate::raft::backlog::{SMALL_WRITE_BYTES, Ticket};
-use crate::raft::rate::transfer_allowance;
+use crate::raft::peers::rate::transfer_allowance;
 use crate::runtime::detached::Detached;
 use crate::storage::raft_types::{EncodedEntry, TypeConfig};
 use fairlead_proto::internal::v1::{Entry, Outcome};

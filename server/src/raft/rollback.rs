@@ -8,7 +8,7 @@
 //! Invariant: a version is reported only once it is durable, so a crash is never taken for an older copy. The reverse
 //! does not hold: a copy goes unnoticed until a member that heard of a later version responds.
 
-use crate::raft::greeting::{Greeter, Responses};
+use crate::raft::peers::greeting::{Greeter, Responses};
 use crate::raft::{Consensus, StartError};
 use crate::storage::data_versions::{DataVersionStore, DataVersions};
 use crate::storage::raft_types::LogId;

@@ -1,7 +1,7 @@
 //! Background tasks that follow openraft's metrics and stop a member that was removed.
 
 use crate::machine::Snapshot;
-use crate::raft::greeting::Greeter;
+use crate::raft::peers::greeting::Greeter;
 use crate::raft::peers::{Peers, REMOVED_MESSAGE};
 use crate::raft::rejoin;
 use crate::runtime::beat;

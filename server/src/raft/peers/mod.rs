@@ -1,13 +1,25 @@
-//! Connections to the other members, and validation of the header on peer requests.
+//! The other members: [`Peers`] holds the connections to them, and validates the header on their requests.
+//!
+//! `greeting` finds their `addresses`, and `connections` dials them. `pings`, `data_link` and `rate` measure each link.
+//! `links` finds the broken ones, and `link_monitor` acts on those.
 //!
 //! Invariant: a request from another cluster, or addressed to another member, is rejected.
 
+mod addresses;
+pub(super) mod connections;
+mod data_link;
+pub(super) mod greeting;
+mod link_monitor;
+mod links;
+mod pings;
+pub(crate) mod rate;
+
 use crate::pki::Identity;
 use crate::raft::Timing;
-use crate::raft::connections::{Connection, Slot};
-use crate::raft::data_link::{CHECK_BYTES, DataLink};
-use crate::raft::links::Links;
-use crate::raft::pings::{CALM_PING_INTERVAL, PING_INTERVAL, Pings, is_as_usual};
+use crate::raft::peers::connections::{Connection, Slot};
+use crate::raft::peers::data_link::{CHECK_BYTES, DataLink};
+use crate::raft::peers::links::Links;
+use crate::raft::peers::pings::{CALM_PING_INTERVAL, PING_INTERVAL, Pings, is_as_usual};
 use crate::runtime::beat;
 use crate::runtime::latency::Latency;
 use crate::storage::raft_types::MemberAddress;
@@ -38,7 +50,7 @@ pub(crate) const REMOVED_MESSAGE: &str =
 const REMOVED_KEY: &str = "fairlead-member-removed";
 
 /// Returns the error that tells its caller that it was removed from the cluster.
-pub(super) fn removed_status() -> tonic::Status {
+pub(in crate::raft) fn removed_status() -> tonic::Status {
     let mut status = tonic::Status::permission_denied(REMOVED_MESSAGE);
     status.metadata_mut().insert(REMOVED_KEY, tonic::metadata::MetadataValue::from_static("true"));
     status
@@ -64,14 +76,14 @@ pub(crate) struct Peers {
     own_id: u64,
     fingerprint: String,
     /// Set once a forked history has started. Two restores of one backup share a fingerprint.
-    pub(super) history_id: OnceLock<String>,
+    pub(in crate::raft) history_id: OnceLock<String>,
     peers: RwLock<BTreeMap<u64, Arc<Peer>>>,
     transport: Transport,
     timing: Timing,
     /// Set while this member leads without a quorum and lets its followers elect another.
-    pub(super) heartbeats_paused: AtomicBool,
+    pub(in crate::raft) heartbeats_paused: AtomicBool,
     /// Set while this member leads, but sends neither heartbeats nor entries, because it cannot commit.
-    pub(super) is_stepping_down: AtomicBool,
+    pub(in crate::raft) is_stepping_down: AtomicBool,
     /// Set when another member reports that this one was removed.
     removed: watch::Sender<bool>,
     created_at: Instant,
@@ -174,15 +186,15 @@ impl Peers {
         self.removed.subscribe()
     }
 
-    pub(super) fn control_connection(&self, id: u64) -> Option<Connection> {
+    pub(in crate::raft) fn control_connection(&self, id: u64) -> Option<Connection> {
         Some(self.get(id)?.control.get())
     }
 
-    pub(super) fn data_connection(&self, id: u64) -> Option<Connection> {
+    pub(in crate::raft) fn data_connection(&self, id: u64) -> Option<Connection> {
         Some(self.get(id)?.data.get())
     }
 
-    pub(super) fn data_link(&self, id: u64) -> Option<Arc<DataLink>> {
+    pub(in crate::raft) fn data_link(&self, id: u64) -> Option<Arc<DataLink>> {
         Some(self.get(id)?.data.link.clone())
     }
 
@@ -206,7 +218,7 @@ impl Peers {
 
     /// Pings the other members forever. This also keeps the connections between followers open, so that an election
     /// does not wait for TCP and TLS handshakes.
-    pub(super) async fn ping_periodically(&self) {
+    pub(in crate::raft) async fn ping_periodically(&self) {
         let mut ticker = beat::Ticker::new(PING_INTERVAL);
         let (mut pings, mut in_flight) = (FuturesUnordered::new(), BTreeSet::new());
         let mut is_renewed = self.transport.renewal();
@@ -232,7 +244,7 @@ impl Peers {
     }
 
     /// Records that a heartbeat to member `id` is being sent, or that it was answered.
-    pub(super) fn set_awaits_heartbeat(&self, id: u64, is_awaited: bool) {
+    pub(in crate::raft) fn set_awaits_heartbeat(&self, id: u64, is_awaited: bool) {
         let Some(peer) = self.get(id) else { return };
         let since = &mut peer.pings.locked().awaits_heartbeat_since;
         *since = is_awaited.then(|| since.unwrap_or_else(Instant::now));
@@ -245,19 +257,19 @@ impl Peers {
         }
     }
 
-    pub(super) fn retire_data_connections(&self) {
+    pub(in crate::raft) fn retire_data_connections(&self) {
         for peer in self.read().values() {
             peer.data.retire();
         }
     }
 
     /// Returns whether member `id` answered its last ping.
-    pub(super) fn answers_pings(&self, id: u64) -> bool {
+    pub(in crate::raft) fn answers_pings(&self, id: u64) -> bool {
         self.get(id).is_some_and(|peer| peer.pings.locked().response.is_some())
     }
 
     /// Runs the checks that stalled streams have asked for, forever.
-    pub(super) async fn check_data_links(&self) {
+    pub(in crate::raft) async fn check_data_links(&self) {
         loop {
             beat::sleep(PING_INTERVAL).await;
             let mut running = self.other_ids();
@@ -337,7 +349,7 @@ impl Peers {
     }
 
     /// Records a ping, and returns whether it came from a member. Others may ping too, so their pings log no warning.
-    pub(super) fn record_ping(&self, caller: &Identity, header: &PeerHeader) -> bool {
+    pub(in crate::raft) fn record_ping(&self, caller: &Identity, header: &PeerHeader) -> bool {
         let is_addressed_here = header.cluster_id == self.fingerprint && header.to == self.own_id;
         let sender =
             self.get(header.from).filter(|_| is_addressed_here && self.check_header(caller, Some(header)).is_ok());
@@ -345,20 +357,20 @@ impl Peers {
     }
 
     /// Returns the IDs of the members that both pings and large messages reach, and of the others.
-    pub(super) fn reachability(&self) -> (Vec<u64>, Vec<u64>) {
+    pub(in crate::raft) fn reachability(&self) -> (Vec<u64>, Vec<u64>) {
         let peers = self.read();
         let pinged = peers.keys().copied().filter(|id| peers[id].pings.locked().sent_at.is_some());
         pinged.partition(|id| peers[id].pings.locked().response.is_some() && !peers[id].data.link.has_failed())
     }
 
     /// Returns whether some other member said that it serves, in its last response to a ping.
-    pub(super) fn is_any_serving(&self) -> bool {
-        let serves = |report: &PingResponse| super::health::is_serving(report.state());
+    pub(in crate::raft) fn is_any_serving(&self) -> bool {
+        let serves = |report: &PingResponse| crate::raft::health::is_serving(report.state());
         self.read().values().any(|peer| peer.pings.locked().response.as_ref().is_some_and(serves))
     }
 
     /// Returns what the pings have shown about the other members.
-    pub(super) fn links(&self) -> Links {
+    pub(in crate::raft) fn links(&self) -> Links {
         let mut links = Links { own_id: self.own_id, ..Links::default() };
         let window = self.timing.election_timeout().max(2 * CALM_PING_INTERVAL);
         for (id, peer) in self.read().iter() {
@@ -434,7 +446,7 @@ impl Peers {
 }
 
 /// Returns a client that allows for the largest messages.
-pub(super) fn peer_client(channel: Channel) -> PeerClient<Channel> {
+pub(in crate::raft) fn peer_client(channel: Channel) -> PeerClient<Channel> {
     PeerClient::new(channel).max_decoding_message_size(MAX_MESSAGE_BYTES).max_encoding_message_size(MAX_MESSAGE_BYTES)
 }
 

@@ -5,7 +5,7 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The duration of a smaller transfer says more about the round trip and the disk than about the link.
-pub(super) const MIN_SAMPLE_BYTES: usize = 16 * 1024;
+pub(in crate::raft) const MIN_SAMPLE_BYTES: usize = 16 * 1024;
 /// An older sample is ignored, because the link may have become slower while it was idle.
 const SAMPLE_LIFETIME: Duration = Duration::from_secs(10);
 /// The slowest rate for which deadlines allow, in bytes per second. A link of 1 Mbit/s gives this to each of four
@@ -19,7 +19,7 @@ pub(crate) fn transfer_allowance(bytes: usize) -> Duration {
 
 /// The latest measurement of a link.
 #[derive(Clone, Copy, Default)]
-pub(super) struct Rate(Option<Sample>);
+pub(in crate::raft) struct Rate(Option<Sample>);
 
 #[derive(Clone, Copy)]
 struct Sample {
@@ -29,14 +29,14 @@ struct Sample {
 }
 
 impl Rate {
-    pub(super) fn record(&mut self, bytes: usize, took: Duration, now: Instant) {
+    pub(in crate::raft) fn record(&mut self, bytes: usize, took: Duration, now: Instant) {
         if bytes >= MIN_SAMPLE_BYTES {
             self.0 = Some(Sample { bytes, took, at: now });
         }
     }
 
     /// Returns the bytes that pass in `period`, within `bounds`. Without a recent sample, that is the lower bound.
-    pub(super) fn bytes_in(self, period: Duration, bounds: &RangeInclusive<usize>, now: Instant) -> usize {
+    pub(in crate::raft) fn bytes_in(self, period: Duration, bounds: &RangeInclusive<usize>, now: Instant) -> usize {
         let sample = self.0.filter(|sample| now.saturating_duration_since(sample.at) < SAMPLE_LIFETIME);
         let bytes = sample.map_or(0, |it| it.bytes as u128 * period.as_micros() / it.took.as_micros().max(1));
         usize::try_from(bytes).unwrap_or(usize::MAX).clamp(*bounds.start(), *bounds.end())

@@ -8,20 +8,20 @@ use std::collections::BTreeMap;
 
 /// Raft's membership, and the verified addresses that differ from it.
 #[derive(Debug, Default)]
-pub(super) struct AddressBook {
+pub(in crate::raft) struct AddressBook {
     membership: BTreeMap<u64, MemberAddress>,
     moved: BTreeMap<u64, MemberAddress>,
 }
 
 impl AddressBook {
     /// Follows Raft's membership. An address that has changed there replaces a verified one, which may be older.
-    pub(super) fn set_membership(&mut self, membership: BTreeMap<u64, MemberAddress>) {
+    pub(in crate::raft) fn set_membership(&mut self, membership: BTreeMap<u64, MemberAddress>) {
         self.moved.retain(|id, _| membership.get(id) == self.membership.get(id));
         self.membership = membership;
     }
 
     /// Records that member `id` was found at `peer_address`. Ignores an ID that is not a member's.
-    pub(super) fn record(&mut self, id: u64, peer_address: &str) {
+    pub(in crate::raft) fn record(&mut self, id: u64, peer_address: &str) {
         let Some(stored) = self.membership.get(&id) else { return };
         if stored.peer_address == peer_address {
             self.moved.remove(&id);
@@ -31,12 +31,12 @@ impl AddressBook {
     }
 
     /// Returns the address to dial for every member.
-    pub(super) fn in_use(&self) -> BTreeMap<u64, MemberAddress> {
+    pub(in crate::raft) fn in_use(&self) -> BTreeMap<u64, MemberAddress> {
         self.membership.iter().chain(&self.moved).map(|(id, address)| (*id, address.clone())).collect()
     }
 
     /// Returns the addresses that Raft's membership lacks.
-    pub(super) fn moved(&self) -> BTreeMap<u64, MemberAddress> {
+    pub(in crate::raft) fn moved(&self) -> BTreeMap<u64, MemberAddress> {
         self.moved.clone()
     }
 }

@@ -2,17 +2,17 @@
 //! moves leadership away from a member that voters cannot dial, or that cannot commit.
 
 use crate::raft::Consensus;
-use crate::raft::links::{BrokenChecks, Link, Links};
+use crate::raft::peers::links::{BrokenChecks, Link, Links};
 use crate::raft::replication_progress::{Blockage, ReplicationProgress};
 use crate::runtime::beat;
 use fairlead_proto::internal::v1::PingResponse;
 
-/// Number of checks per [link timeout](super::Timing::link_timeout).
+/// Number of checks per [link timeout](crate::raft::Timing::link_timeout).
 const CHECKS_PER_TIMEOUT: u32 = 20;
 
 impl Consensus {
     /// Returns what this member tells the members that ping it.
-    pub(super) fn link_report(&self) -> PingResponse {
+    pub(in crate::raft) fn link_report(&self) -> PingResponse {
         let (reachable, unreachable) = self.inner.peers.reachability();
         let health = self.health();
         PingResponse {
@@ -27,7 +27,7 @@ impl Consensus {
     }
 
     /// Returns whether member `id` would accept leadership, by its last response to a ping.
-    pub(super) fn may_member_lead(&self, id: u64) -> bool {
+    pub(in crate::raft) fn may_member_lead(&self, id: u64) -> bool {
         self.links().reports.get(&id).is_some_and(|report| report.may_lead)
     }
 
@@ -38,12 +38,12 @@ impl Consensus {
     }
 
     /// Returns whether member `id` reported a stalled disk in its last response to a ping.
-    pub(super) fn is_member_stalled(&self, id: u64) -> bool {
+    pub(in crate::raft) fn is_member_stalled(&self, id: u64) -> bool {
         self.links().reports.get(&id).is_some_and(|report| report.disk_stalled)
     }
 
     /// Returns whether member `id` reported a slow or stalled disk in its last response to a ping.
-    pub(super) fn is_member_slow(&self, id: u64) -> bool {
+    pub(in crate::raft) fn is_member_slow(&self, id: u64) -> bool {
         self.links().reports.get(&id).is_some_and(|report| report.disk_slow || report.disk_stalled)
     }
 
@@ -59,7 +59,7 @@ impl Consensus {
     }
 
     /// Watches the links, forever.
-    pub(super) async fn watch_links(&self) {
+    pub(in crate::raft) async fn watch_links(&self) {
         let mut checks = BrokenChecks::default();
         let mut progress = ReplicationProgress::default();
         let timing = self.timing();

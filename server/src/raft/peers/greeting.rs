@@ -10,9 +10,9 @@ mod service;
 
 use crate::pki::authority::peer_name;
 use crate::raft::Consensus;
-use crate::raft::addresses::AddressBook;
 use crate::raft::core_state;
 use crate::raft::peers::Peers;
+use crate::raft::peers::addresses::AddressBook;
 use crate::runtime::alarms::Alarms;
 use crate::storage::data_versions::DataVersions;
 use crate::storage::raft_types::{LogId, MemberAddress};
@@ -33,13 +33,13 @@ const PROBE_TIMEOUT: Duration = Duration::from_millis(1_500);
 const GREETING_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The responses to one round of greetings, by member ID.
-pub(super) type Responses = BTreeMap<u64, GreetResponse>;
+pub(in crate::raft) type Responses = BTreeMap<u64, GreetResponse>;
 
 /// What this member tells the others, and what it has learned from them.
 pub(crate) struct Greeter {
     own_id: u64,
     /// The address that this member wants the others to dial.
-    pub(super) advertised: String,
+    pub(in crate::raft) advertised: String,
     /// Tells this process from another that runs on a copy of the data directory.
     process_id: String,
     /// Addresses to try for members that do not respond, by name.
@@ -50,7 +50,7 @@ pub(crate) struct Greeter {
     versions: Mutex<DataVersions>,
     /// Set while this member is rejoining and yet must vote: the newest log ID on any voter.
     required_log_id: Mutex<Option<LogId>>,
-    pub(super) alarms: Arc<Alarms>,
+    pub(in crate::raft) alarms: Arc<Alarms>,
 }
 
 /// Why a member's new address is not used.
@@ -70,7 +70,7 @@ enum AddressError {
 }
 
 impl Greeter {
-    pub(super) fn new(
+    pub(in crate::raft) fn new(
         own_id: u64,
         advertised: String,
         configured: Vec<(String, String)>,
@@ -95,7 +95,7 @@ impl Greeter {
     }
 
     /// Follows Raft's membership.
-    pub(super) fn set_membership(&self, membership: BTreeMap<u64, MemberAddress>) {
+    pub(in crate::raft) fn set_membership(&self, membership: BTreeMap<u64, MemberAddress>) {
         self.update_addresses(|addresses| addresses.set_membership(membership));
     }
 
@@ -108,12 +108,12 @@ impl Greeter {
     }
 
     /// Returns the data versions. This member's own may be raised only after the new one is on disk.
-    pub(super) fn versions(&self) -> MutexGuard<'_, DataVersions> {
+    pub(in crate::raft) fn versions(&self) -> MutexGuard<'_, DataVersions> {
         self.versions.locked()
     }
 
     /// Returns the log ID that a candidate needs to get this member's vote while it is rejoining, if any will do.
-    pub(super) fn required_log_id(&self) -> MutexGuard<'_, Option<LogId>> {
+    pub(in crate::raft) fn required_log_id(&self) -> MutexGuard<'_, Option<LogId>> {
         self.required_log_id.locked()
     }
 
@@ -121,12 +121,12 @@ impl Greeter {
     ///
     /// # Errors
     /// Fails, with the reason, if another process is running as this member.
-    pub(super) async fn greet_all(&self) -> Result<Responses, String> {
+    pub(in crate::raft) async fn greet_all(&self) -> Result<Responses, String> {
         self.greet_until(usize::MAX).await
     }
 
     /// Like [`Self::greet_all`], but returns as soon as this member and the responders are a majority.
-    pub(super) async fn greet_majority(&self) -> Result<Responses, String> {
+    pub(in crate::raft) async fn greet_majority(&self) -> Result<Responses, String> {
         self.greet_until(self.peers.other_ids().len().div_ceil(2)).await
     }
 
@@ -222,7 +222,7 @@ impl Consensus {
         self.inner.greeter.alarms.clone()
     }
 
-    pub(super) async fn newest_log_id(&self) -> Option<LogId> {
+    pub(in crate::raft) async fn newest_log_id(&self) -> Option<LogId> {
         core_state::read(&self.inner.raft, |state| state.log_ids.last().copied()).await?
     }
 }

@@ -7,21 +7,21 @@ use fairlead_proto::internal::v1::PingResponse;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The member that dials, and the member that it dials.
-pub(super) type Link = (u64, u64);
+pub(in crate::raft) type Link = (u64, u64);
 
 /// What one member knows about the links in the cluster.
 #[derive(Debug, Default)]
-pub(super) struct Links {
-    pub(super) own_id: u64,
+pub(in crate::raft) struct Links {
+    pub(in crate::raft) own_id: u64,
     /// This member's own report, and the latest one of each member that it reaches.
-    pub(super) reports: BTreeMap<u64, PingResponse>,
+    pub(in crate::raft) reports: BTreeMap<u64, PingResponse>,
     /// The members that have pinged this one recently.
-    pub(super) callers: BTreeSet<u64>,
+    pub(in crate::raft) callers: BTreeSet<u64>,
 }
 
 impl Links {
     /// Returns the broken links from and to this member. A member that is down has none.
-    pub(super) fn broken(&self) -> BTreeSet<Link> {
+    pub(in crate::raft) fn broken(&self) -> BTreeSet<Link> {
         let is_running = |id: u64| {
             id == self.own_id
                 || self.callers.contains(&id)
@@ -34,7 +34,7 @@ impl Links {
     /// Returns the voter that would be linked to the most voters as the leader, if that is more than this member is.
     ///
     /// An unknown link counts as broken. Each hand-over is therefore a real improvement, and none is ever reversed.
-    pub(super) fn better_leader(&self, voters: &BTreeSet<u64>) -> Option<u64> {
+    pub(in crate::raft) fn better_leader(&self, voters: &BTreeSet<u64>) -> Option<u64> {
         let reaches = |from: u64, to: u64| self.reports.get(&from).is_some_and(|report| report.reachable.contains(&to));
         let linked = |id: u64| {
             voters.iter().filter(|other| **other == id || (reaches(id, **other) && reaches(**other, id))).count()
@@ -47,11 +47,11 @@ impl Links {
 
 /// Counts for how many consecutive checks each link has been broken.
 #[derive(Debug, Default)]
-pub(super) struct BrokenChecks(BTreeMap<Link, u32>);
+pub(in crate::raft) struct BrokenChecks(BTreeMap<Link, u32>);
 
 impl BrokenChecks {
     /// Records one check, and returns the links that have been broken for at least `checks`.
-    pub(super) fn lasting(&mut self, broken: BTreeSet<Link>, checks: u32) -> Vec<Link> {
+    pub(in crate::raft) fn lasting(&mut self, broken: BTreeSet<Link>, checks: u32) -> Vec<Link> {
         let count = |link| (link, self.0.get(&link).map_or(1, |count| count.saturating_add(1)));
         self.0 = broken.into_iter().map(count).collect();
         self.0.iter().filter(|(_, count)| **count >= checks).map(|(link, _)| *link).collect()

@@ -1,7 +1,7 @@
 //! The tasks that send greetings and store changed addresses in Raft's membership.
 
 use crate::raft::Consensus;
-use crate::raft::greeting::Responses;
+use crate::raft::peers::greeting::Responses;
 use crate::raft::rollback::RollbackDetector;
 use crate::runtime::beat;
 use fairlead_proto::lock::MutexExt as _;

@@ -4,9 +4,9 @@ use fairlead_proto::internal::v1::PingResponse;
 use std::time::{Duration, Instant};
 
 /// Interval between pings to a member that fails, is late or has changed its distance.
-pub(super) const PING_INTERVAL: Duration = Duration::from_millis(250);
+pub(in crate::raft) const PING_INTERVAL: Duration = Duration::from_millis(250);
 /// Interval between pings to any other member.
-pub(super) const CALM_PING_INTERVAL: Duration = Duration::from_secs(1);
+pub(in crate::raft) const CALM_PING_INTERVAL: Duration = Duration::from_secs(1);
 /// A round trip may differ from the usual one by a quarter of that, plus this much.
 const USUAL_JITTER: Duration = Duration::from_millis(10);
 /// A heartbeat that has waited this long suggests a dead connection, which only a ping would replace.
@@ -14,30 +14,30 @@ const OVERDUE_HEARTBEAT: Duration = Duration::from_millis(50);
 
 /// The last ping to a member and the last one from it.
 #[derive(Default)]
-pub(super) struct Pings {
+pub(in crate::raft) struct Pings {
     /// When the last ping that has ended was sent.
-    pub(super) sent_at: Option<Instant>,
+    pub(in crate::raft) sent_at: Option<Instant>,
     /// Set if the last ping was answered, so that the next one does not have to connect first.
-    pub(super) response: Option<PingResponse>,
+    pub(in crate::raft) response: Option<PingResponse>,
     /// Whether it was answered after the usual round trip.
-    pub(super) was_as_usual: bool,
-    pub(super) received_at: Option<Instant>,
+    pub(in crate::raft) was_as_usual: bool,
+    pub(in crate::raft) received_at: Option<Instant>,
     /// The number of pings in a row that have timed out.
-    pub(super) missed: u32,
+    pub(in crate::raft) missed: u32,
     /// When the first heartbeat was sent that the member has not answered, unless a ping has ended since.
-    pub(super) awaits_heartbeat_since: Option<Instant>,
+    pub(in crate::raft) awaits_heartbeat_since: Option<Instant>,
 }
 
 impl Pings {
     /// Returns whether to ping now. It is asked once per [`PING_INTERVAL`].
-    pub(super) fn is_due(&self, now: Instant) -> bool {
+    pub(in crate::raft) fn is_due(&self, now: Instant) -> bool {
         let is_overdue = self.awaits_heartbeat_since.is_some_and(|since| now >= since + OVERDUE_HEARTBEAT);
         let is_recent = self.sent_at.is_some_and(|at| now + PING_INTERVAL / 2 < at + CALM_PING_INTERVAL);
         is_overdue || !is_recent || !self.was_as_usual
     }
 }
 
-pub(super) fn is_as_usual(round_trip: Duration, usual: Duration) -> bool {
+pub(in crate::raft) fn is_as_usual(round_trip: Duration, usual: Duration) -> bool {
     round_trip.abs_diff(usual) <= usual / 4 + USUAL_JITTER
 }
 

@@ -3,7 +3,7 @@
 
 use crate::pki::authority::peer_name;
 use crate::raft::Timing;
-use crate::raft::data_link::DataLink;
+use crate::raft::peers::data_link::DataLink;
 use crate::storage::raft_types::MemberAddress;
 use crate::transport::grpc::{CONNECTION_WINDOW, STREAM_WINDOW};
 use fairlead_proto::lock::MutexExt as _;
@@ -21,39 +21,39 @@ const DATA_KEEPALIVE: Duration = Duration::from_secs(20);
 
 /// One connection. It opens on first use.
 #[derive(Clone)]
-pub(super) struct Connection {
-    pub(super) channel: Channel,
-    pub(super) traffic: Traffic,
+pub(in crate::raft) struct Connection {
+    pub(in crate::raft) channel: Channel,
+    pub(in crate::raft) traffic: Traffic,
     /// Shared with the connections before and after this one.
-    pub(super) link: Arc<DataLink>,
+    pub(in crate::raft) link: Arc<DataLink>,
     /// Cancelled when this connection should no longer be used. Its next user gets a new one.
-    pub(super) retired: CancellationToken,
+    pub(in crate::raft) retired: CancellationToken,
 }
 
 impl Connection {
     /// Gives this connection up because a stream on it has stalled.
-    pub(super) fn retire_stalled(&self) {
+    pub(in crate::raft) fn retire_stalled(&self) {
         self.link.record_stall();
         self.retired.cancel();
     }
 
     /// Returns whether both are handles of one connection.
-    pub(super) fn is_same_as(&self, other: &Self) -> bool {
+    pub(in crate::raft) fn is_same_as(&self, other: &Self) -> bool {
         self.retired == other.retired
     }
 }
 
 /// Holds the current connection for one purpose.
-pub(super) struct Slot {
+pub(in crate::raft) struct Slot {
     transport: Transport,
     endpoint: Endpoint,
     name: String,
-    pub(super) link: Arc<DataLink>,
+    pub(in crate::raft) link: Arc<DataLink>,
     current: Mutex<Connection>,
 }
 
 impl Slot {
-    pub(super) fn for_control(
+    pub(in crate::raft) fn for_control(
         transport: &Transport,
         member: &MemberAddress,
         timing: Timing,
@@ -61,7 +61,7 @@ impl Slot {
         Self::new(transport, member, timing, CONTROL_KEEPALIVE)
     }
 
-    pub(super) fn for_data(
+    pub(in crate::raft) fn for_data(
         transport: &Transport,
         member: &MemberAddress,
         timing: Timing,
@@ -88,7 +88,7 @@ impl Slot {
         Ok(Self { transport: transport.clone(), endpoint, name, link, current })
     }
 
-    pub(super) fn get(&self) -> Connection {
+    pub(in crate::raft) fn get(&self) -> Connection {
         let mut current = self.current.locked();
         if current.retired.is_cancelled() {
             *current = connect(&self.transport, &self.endpoint, &self.name, &self.link);
@@ -97,11 +97,11 @@ impl Slot {
     }
 
     /// Returns a further connection, which holds up nothing else if it stalls.
-    pub(super) fn separate(&self, connect_timeout: Duration) -> Connection {
+    pub(in crate::raft) fn separate(&self, connect_timeout: Duration) -> Connection {
         connect(&self.transport, &self.endpoint.clone().connect_timeout(connect_timeout), &self.name, &self.link)
     }
 
-    pub(super) fn retire(&self) {
+    pub(in crate::raft) fn retire(&self) {
         self.current.locked().retired.cancel();
     }
 }

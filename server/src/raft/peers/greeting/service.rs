@@ -1,6 +1,6 @@
 //! The `PeerGreetings` gRPC service.
 
-use crate::raft::greeting::AddressError;
+use crate::raft::peers::greeting::AddressError;
 use crate::raft::service::{PeerService, split_request};
 use crate::storage::codec;
 use fairlead_proto::internal::v1::{GreetRequest, GreetResponse, MemberNode, peer_greetings_server};
