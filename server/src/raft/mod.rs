@@ -4,7 +4,6 @@
 //! `network` adapt openraft, `timers` schedules heartbeats and elections, and `service` implements the peer API. Only
 //! this module and `storage`, which defines the Raft type parameters, depend on openraft.
 
-mod append_stream;
 mod backlog;
 mod config;
 mod core_state;
@@ -17,19 +16,15 @@ mod forward;
 mod hand_over;
 pub(crate) mod health;
 mod health_check;
-mod heartbeat;
-mod heartbeat_stream;
 mod liveness;
 pub mod membership;
-mod messages;
-mod network;
 pub(crate) mod peers;
 mod propose;
 pub mod proposer;
 mod read;
 mod read_stream;
 mod rejoin;
-mod replication_progress;
+mod replication;
 mod rollback;
 mod service;
 mod start;

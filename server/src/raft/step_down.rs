@@ -1,11 +1,11 @@
-//! Makes a leader step down if its heartbeats arrive but its [entries do not](super::replication_progress).
+//! Makes a leader step down if its heartbeats arrive but its [entries do not](crate::raft::replication::progress).
 //!
 //! It cannot transfer leadership, because no successor has its last entry. It falls silent instead, so the others hold
 //! an election. If that brings no new leader, it carries on.
 
 use crate::raft::Consensus;
 use crate::raft::drained::LEADERLESS_TIMEOUT;
-use crate::raft::replication_progress::{Blockage, Position, ReplicationProgress, is_quorum};
+use crate::raft::replication::progress::{Blockage, Position, ReplicationProgress, is_quorum};
 use fairlead_proto::lock::MutexExt as _;
 use openraft::async_runtime::WatchReceiver as _;
 use std::collections::BTreeMap;

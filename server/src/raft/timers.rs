@@ -7,8 +7,8 @@
 use crate::raft::Consensus;
 use crate::raft::core_state;
 use crate::raft::election_timer::{ElectionTimer, Role, Tick};
-use crate::raft::network::PeerConnection;
-use crate::raft::replication_progress::is_quorum;
+use crate::raft::replication::network::PeerConnection;
+use crate::raft::replication::progress::is_quorum;
 use crate::runtime::beat;
 use crate::runtime::latency::FSYNC;
 use crate::storage::codec;

@@ -3,7 +3,7 @@
 
 use crate::raft::Consensus;
 use crate::raft::peers::links::{BrokenChecks, Link, Links};
-use crate::raft::replication_progress::{Blockage, ReplicationProgress};
+use crate::raft::replication::progress::{Blockage, ReplicationProgress};
 use crate::runtime::beat;
 use fairlead_proto::internal::v1::PingResponse;
 

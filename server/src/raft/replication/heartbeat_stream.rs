@@ -37,7 +37,7 @@ impl peer_heartbeats_server::PeerHeartbeats for PeerService {
 }
 
 /// How the last heartbeat reached a member.
-pub(super) struct HeartbeatRoute {
+pub(in crate::raft) struct HeartbeatRoute {
     connection: Connection,
     /// `None` if the member is of a release without `PeerHeartbeats`.
     stream: Option<OpenStream>,
@@ -49,7 +49,7 @@ struct OpenStream {
 }
 
 /// Sends a heartbeat on `connection`. Returns the response, and the route for the next heartbeat.
-pub(super) async fn send(
+pub(in crate::raft) async fn send(
     previous: Option<HeartbeatRoute>,
     connection: Connection,
     request: AppendRequest,

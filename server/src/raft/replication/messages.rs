@@ -7,11 +7,11 @@ use fairlead_proto::internal::v1::{self as wire, PeerHeader};
 use openraft::raft::{AppendEntriesRequest, AppendError, AppendResult, ConflictHint, VoteRequest, VoteResponse};
 use tonic::Status;
 
-pub(super) fn required_vote(vote: Option<&wire::Vote>) -> Result<Vote, Status> {
+pub(in crate::raft) fn required_vote(vote: Option<&wire::Vote>) -> Result<Vote, Status> {
     vote.map(codec::decode_vote).ok_or_else(|| Status::invalid_argument("missing vote"))
 }
 
-pub(super) fn encode_vote_request(request: &VoteRequest<TypeConfig>, header: PeerHeader) -> wire::VoteRequest {
+pub(in crate::raft) fn encode_vote_request(request: &VoteRequest<TypeConfig>, header: PeerHeader) -> wire::VoteRequest {
     wire::VoteRequest {
         vote: Some(codec::encode_vote(&request.vote)),
         last_log_id: request.last_log_id.as_ref().map(codec::encode_log_id),
@@ -22,7 +22,7 @@ pub(super) fn encode_vote_request(request: &VoteRequest<TypeConfig>, header: Pee
 }
 
 /// Decodes a request to a member that holds `own_vote`.
-pub(super) fn decode_vote_request(
+pub(in crate::raft) fn decode_vote_request(
     request: &wire::VoteRequest,
     own_vote: Vote,
 ) -> Result<VoteRequest<TypeConfig>, Status> {
@@ -35,7 +35,7 @@ pub(super) fn decode_vote_request(
     })
 }
 
-pub(super) fn encode_vote_response(response: &VoteResponse<TypeConfig>) -> wire::VoteResponse {
+pub(in crate::raft) fn encode_vote_response(response: &VoteResponse<TypeConfig>) -> wire::VoteResponse {
     wire::VoteResponse {
         vote: Some(codec::encode_vote(&response.vote)),
         granted: response.vote_granted,
@@ -43,7 +43,7 @@ pub(super) fn encode_vote_response(response: &VoteResponse<TypeConfig>) -> wire:
     }
 }
 
-pub(super) fn decode_vote_response(response: &wire::VoteResponse) -> Result<VoteResponse<TypeConfig>, Status> {
+pub(in crate::raft) fn decode_vote_response(response: &wire::VoteResponse) -> Result<VoteResponse<TypeConfig>, Status> {
     Ok(VoteResponse {
         vote: required_vote(response.vote.as_ref())?,
         vote_granted: response.granted,
@@ -51,7 +51,7 @@ pub(super) fn decode_vote_response(response: &wire::VoteResponse) -> Result<Vote
     })
 }
 
-pub(super) fn encode_append_request(
+pub(in crate::raft) fn encode_append_request(
     request: &AppendEntriesRequest<TypeConfig>,
     header: PeerHeader,
 ) -> wire::AppendRequest {
@@ -64,7 +64,9 @@ pub(super) fn encode_append_request(
     }
 }
 
-pub(super) fn decode_append_request(request: wire::AppendRequest) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
+pub(in crate::raft) fn decode_append_request(
+    request: wire::AppendRequest,
+) -> Result<AppendEntriesRequest<TypeConfig>, Status> {
     let entries: Result<Vec<_>, _> = request.entries.into_iter().map(codec::decode_entry).collect();
     let entries = entries.map_err(|error| Status::invalid_argument(error.to_string()))?;
     let prev_log_id = request.prev_log_id.as_ref().map(codec::decode_log_id);
@@ -84,7 +86,7 @@ pub(super) fn decode_append_request(request: wire::AppendRequest) -> Result<Appe
     })
 }
 
-pub(super) fn encode_append_response(result: AppendResult<TypeConfig>) -> wire::AppendResponse {
+pub(in crate::raft) fn encode_append_response(result: AppendResult<TypeConfig>) -> wire::AppendResponse {
     let mut response = wire::AppendResponse::default();
     response.result = Some(match result {
         Ok(Some(id)) => WireResult::PartialSuccess(codec::encode_log_id(&id)),
@@ -101,7 +103,9 @@ pub(super) fn encode_append_response(result: AppendResult<TypeConfig>) -> wire::
     response
 }
 
-pub(super) fn decode_append_response(response: &wire::AppendResponse) -> Result<AppendResult<TypeConfig>, Status> {
+pub(in crate::raft) fn decode_append_response(
+    response: &wire::AppendResponse,
+) -> Result<AppendResult<TypeConfig>, Status> {
     match (&response.result, &response.conflict_log_id) {
         (Some(WireResult::PartialSuccess(id)), _) => Ok(Ok(Some(codec::decode_log_id(id)))),
         (Some(WireResult::Success(_)), _) => Ok(Ok(None)),

@@ -8,7 +8,7 @@
 use crate::pki::Identity;
 use crate::raft::Consensus;
 use crate::raft::core_state;
-use crate::raft::messages::{decode_append_request, encode_append_response};
+use crate::raft::replication::messages::{decode_append_request, encode_append_response};
 use crate::raft::service::{PeerService, split_request};
 use fairlead_proto::internal::v1::{AppendRequest, AppendResponse, PingRequest, PingResponse, peer_health_server};
 use std::time::Duration;
@@ -33,7 +33,7 @@ impl peer_health_server::PeerHealth for PeerService {
 }
 
 impl PeerService {
-    pub(super) async fn serve_heartbeat(
+    pub(in crate::raft) async fn serve_heartbeat(
         &self,
         caller: &Identity,
         request: AppendRequest,

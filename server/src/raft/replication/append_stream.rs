@@ -1,8 +1,8 @@
 //! The leader's side of a replication stream: measures the link, and gives the stream up only if it makes no progress.
 
-use crate::raft::network::{AppendResult, decode_append_response, network_error, status_to_rpc_error};
 use crate::raft::peers::connections::Connection;
 use crate::raft::peers::rate::{MIN_SAMPLE_BYTES, Rate};
+use crate::raft::replication::network::{AppendResult, decode_append_response, network_error, status_to_rpc_error};
 use crate::storage::with_batch_bytes;
 use fairlead_proto::internal::v1::{AppendRequest, AppendResponse};
 use fairlead_proto::lock::MutexExt as _;
@@ -24,7 +24,7 @@ const MAX_TRANSFER_PAUSES: u32 = 3;
 
 /// The requests of one stream that await a response. Clones share them.
 #[derive(Clone, Default)]
-pub(super) struct Outstanding(Arc<Mutex<Requests>>);
+pub(in crate::raft) struct Outstanding(Arc<Mutex<Requests>>);
 
 #[derive(Default)]
 struct Requests {
@@ -61,18 +61,18 @@ impl Outstanding {
 ///
 /// A body on a stalled connection is neither polled nor dropped. If it owned a read that has begun, that would keep
 /// openraft's log reader locked, and the next stream could send nothing.
-pub(super) struct RequestSource {
+pub(in crate::raft) struct RequestSource {
     requests: Arc<Mutex<BoxStream<'static, AppendRequest>>>,
     dropped: CancellationToken,
 }
 
 impl RequestSource {
-    pub(super) fn new(requests: BoxStream<'static, AppendRequest>) -> Self {
+    pub(in crate::raft) fn new(requests: BoxStream<'static, AppendRequest>) -> Self {
         Self { requests: Arc::new(Mutex::new(requests)), dropped: CancellationToken::new() }
     }
 
     /// Returns the body, which adds each request to `outstanding`. It ends when this source is dropped.
-    pub(super) fn body(&self, outstanding: Outstanding) -> impl Stream<Item = AppendRequest> + use<> {
+    pub(in crate::raft) fn body(&self, outstanding: Outstanding) -> impl Stream<Item = AppendRequest> + use<> {
         let requests = Arc::downgrade(&self.requests);
         let body = stream::poll_fn(move |cx| {
             let Some(requests) = requests.upgrade() else { return Poll::Ready(None) };
@@ -90,18 +90,18 @@ impl Drop for RequestSource {
 }
 
 /// The responses of a replication stream. Yields an error and ends if outstanding requests go unanswered.
-pub(super) struct AppendResponses {
-    pub(super) stream: tonic::Streaming<AppendResponse>,
-    pub(super) connection: Connection,
-    pub(super) outstanding: Outstanding,
+pub(in crate::raft) struct AppendResponses {
+    pub(in crate::raft) stream: tonic::Streaming<AppendResponse>,
+    pub(in crate::raft) connection: Connection,
+    pub(in crate::raft) outstanding: Outstanding,
     /// How long a small request may go unanswered before the stream is closed and reopened.
-    pub(super) stall_timeout: Duration,
+    pub(in crate::raft) stall_timeout: Duration,
     /// Ends the requests when dropped.
-    pub(super) _source: RequestSource,
+    pub(in crate::raft) _source: RequestSource,
 }
 
 impl AppendResponses {
-    pub(super) async fn next(mut self) -> Option<(AppendResult, Option<Self>)> {
+    pub(in crate::raft) async fn next(mut self) -> Option<(AppendResult, Option<Self>)> {
         let fail = |reason| Some((Err(network_error(reason)), None));
         let mut pauses = 0;
         loop {

@@ -11,14 +11,14 @@ use std::time::Duration;
 
 /// What the leader sees of a follower that answers its heartbeats.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Position {
+pub(in crate::raft) struct Position {
     /// The last index that it has acknowledged in this term.
-    pub(super) matched: Option<u64>,
+    pub(in crate::raft) matched: Option<u64>,
     /// Grows while it receives a large transfer. A new connection starts at zero.
-    pub(super) transfer_steps: usize,
-    pub(super) misses_pings: bool,
+    pub(in crate::raft) transfer_steps: usize,
+    pub(in crate::raft) misses_pings: bool,
     /// Its disk is too slow for an election, and would hold up any other leader's entries too.
-    pub(super) has_slow_disk: bool,
+    pub(in crate::raft) has_slow_disk: bool,
 }
 
 #[derive(Default)]
@@ -29,23 +29,28 @@ struct Follower {
 
 /// Why a leader cannot commit.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Blockage {
-    pub(super) stuck: BTreeSet<u64>,
+pub(in crate::raft) struct Blockage {
+    pub(in crate::raft) stuck: BTreeSet<u64>,
     /// Whether the followers that respond and have fast disks could elect one of them. The leader would not vote for
     /// their shorter logs.
-    pub(super) can_be_replaced: bool,
+    pub(in crate::raft) can_be_replaced: bool,
 }
 
 /// How long each follower has been stuck.
 #[derive(Default)]
-pub(super) struct ReplicationProgress {
+pub(in crate::raft) struct ReplicationProgress {
     followers: BTreeMap<u64, Follower>,
     responding: BTreeSet<u64>,
 }
 
 impl ReplicationProgress {
     /// Records the positions of the followers that respond, `elapsed` after the previous call.
-    pub(super) fn observe(&mut self, responding: &BTreeMap<u64, Position>, last_index: Option<u64>, elapsed: Duration) {
+    pub(in crate::raft) fn observe(
+        &mut self,
+        responding: &BTreeMap<u64, Position>,
+        last_index: Option<u64>,
+        elapsed: Duration,
+    ) {
         self.responding = responding.keys().copied().collect();
         for (id, seen) in responding {
             let follower = self.followers.entry(*id).or_default();
@@ -61,7 +66,12 @@ impl ReplicationProgress {
     }
 
     /// Returns the blockage if `leader` would have a quorum but for the followers that have been stuck for `limit`.
-    pub(super) fn blockage(&self, leader: u64, voter_sets: &[BTreeSet<u64>], limit: Duration) -> Option<Blockage> {
+    pub(in crate::raft) fn blockage(
+        &self,
+        leader: u64,
+        voter_sets: &[BTreeSet<u64>],
+        limit: Duration,
+    ) -> Option<Blockage> {
         let is_stuck = |id: &u64| self.followers.get(id).is_some_and(|follower| follower.stuck_for >= limit);
         let (stuck, mut working): (BTreeSet<u64>, _) = self.responding.iter().copied().partition(is_stuck);
         working.insert(leader);
@@ -73,7 +83,7 @@ impl ReplicationProgress {
 }
 
 /// Returns whether `members` are a majority of each set of voters. There are two sets during a membership change.
-pub(super) fn is_quorum(voter_sets: &[BTreeSet<u64>], members: &BTreeSet<u64>) -> bool {
+pub(in crate::raft) fn is_quorum(voter_sets: &[BTreeSet<u64>], members: &BTreeSet<u64>) -> bool {
     let is_majority = |voters: &BTreeSet<u64>| voters.intersection(members).count() > voters.len() / 2;
     !voter_sets.is_empty() && voter_sets.iter().all(is_majority)
 }

@@ -1,10 +1,10 @@
 //! openraft's network layer, implemented over the `Peer` gRPC service. [`messages`] defines the encodings.
 
-use crate::raft::append_stream::{AppendResponses, Outstanding, RequestSource};
-use crate::raft::heartbeat_stream::{self, HeartbeatRoute};
-use crate::raft::messages::{self, encode_append_request, encode_vote_request};
 use crate::raft::peers::connections::Connection;
 use crate::raft::peers::{Peers, peer_client};
+use crate::raft::replication::append_stream::{AppendResponses, Outstanding, RequestSource};
+use crate::raft::replication::heartbeat_stream::{self, HeartbeatRoute};
+use crate::raft::replication::messages::{self, encode_append_request, encode_vote_request};
 use crate::storage::raft_types::{MemberAddress, TypeConfig, Vote};
 use crate::storage::{SnapshotFile, codec};
 use fairlead_proto::internal::v1::{self as wire, PeerHeader, peer_client::PeerClient};
@@ -60,10 +60,10 @@ pub(crate) struct PeerConnection {
     heartbeat_route: Option<HeartbeatRoute>,
 }
 
-pub(super) type RpcError = RPCError<TypeConfig>;
-pub(super) type AppendResult = Result<openraft::raft::AppendResult<TypeConfig>, RpcError>;
+pub(in crate::raft) type RpcError = RPCError<TypeConfig>;
+pub(in crate::raft) type AppendResult = Result<openraft::raft::AppendResult<TypeConfig>, RpcError>;
 
-pub(super) fn status_to_rpc_error(status: &tonic::Status) -> RpcError {
+pub(in crate::raft) fn status_to_rpc_error(status: &tonic::Status) -> RpcError {
     match status.code() {
         tonic::Code::Unavailable | tonic::Code::FailedPrecondition => {
             RPCError::Unreachable(Unreachable::from_string(status.message()))
@@ -72,7 +72,7 @@ pub(super) fn status_to_rpc_error(status: &tonic::Status) -> RpcError {
     }
 }
 
-pub(super) fn network_error(reason: &str) -> RpcError {
+pub(in crate::raft) fn network_error(reason: &str) -> RpcError {
     RPCError::Network(NetworkError::from_string(reason))
 }
 
@@ -81,7 +81,7 @@ fn unknown_member() -> RpcError {
 }
 
 impl PeerConnection {
-    pub(super) fn new(target: u64, peers: Arc<Peers>) -> Self {
+    pub(in crate::raft) fn new(target: u64, peers: Arc<Peers>) -> Self {
         Self { target, peers, sends_heartbeats: false, lacks_heartbeat_rpc: false, heartbeat_route: None }
     }
 
@@ -129,7 +129,7 @@ impl PeerConnection {
         })
     }
 
-    pub(super) async fn request_pre_vote(
+    pub(in crate::raft) async fn request_pre_vote(
         &self,
         rpc: &VoteRequest<TypeConfig>,
     ) -> Result<VoteResponse<TypeConfig>, RpcError> {
@@ -196,7 +196,7 @@ fn decode_vote_response(response: &wire::VoteResponse) -> Result<VoteResponse<Ty
     messages::decode_vote_response(response).map_err(|status| status_to_rpc_error(&status))
 }
 
-pub(super) fn decode_append_response(response: &wire::AppendResponse) -> AppendResult {
+pub(in crate::raft) fn decode_append_response(response: &wire::AppendResponse) -> AppendResult {
     messages::decode_append_response(response).map_err(|status| status_to_rpc_error(&status))
 }
 
