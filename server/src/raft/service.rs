@@ -1,7 +1,7 @@
 //! The `Peer` gRPC service: Raft RPCs, forwarded writes and reads, and other modules' requests between members.
 
 use crate::pki::Identity;
-use crate::raft::fast_failover::AppendStreamGuard;
+use crate::raft::elections::fast_failover::AppendStreamGuard;
 use crate::raft::forward;
 use crate::raft::membership::ManageError;
 use crate::raft::peers::greeting::Greeter;

@@ -8,7 +8,7 @@ use configured::{advertised_address, initial_members, validate_initial_cluster};
 
 use crate::machine::ranges::Cidrs;
 use crate::raft::config::raft_config;
-use crate::raft::fast_failover::FailoverState;
+use crate::raft::elections::fast_failover::FailoverState;
 use crate::raft::fence;
 use crate::raft::forward::Forwarder;
 use crate::raft::peers::Peers;

@@ -18,7 +18,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 impl Consensus {
     /// Transfers leadership to `successor` and returns the ID of the new leader, which may be a different member.
-    pub(super) async fn transfer_leadership(&self, successor: u64) -> Result<u64, ManageError> {
+    pub(in crate::raft) async fn transfer_leadership(&self, successor: u64) -> Result<u64, ManageError> {
         self.update_election_switch();
         let mut leadership = self.subscribe_leadership();
         let result = self.inner.raft.trigger().transfer_leader(successor).await;
@@ -32,7 +32,7 @@ impl Consensus {
     }
 
     /// Returns whether a transfer to `successor` that no user has asked for is worth the pause that it causes.
-    pub(super) fn is_transfer_promising(&self, successor: u64) -> bool {
+    pub(in crate::raft) fn is_transfer_promising(&self, successor: u64) -> bool {
         let failed_at = *self.inner.failover.transfer_failed_at.locked();
         let has_failed_lately = failed_at.is_some_and(|at| at.elapsed() < RETRY_DELAY);
         !has_failed_lately && !self.is_member_slow(successor) && self.is_fast_quorum(|_| true)

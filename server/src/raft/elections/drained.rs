@@ -18,7 +18,7 @@ use std::time::Duration;
 /// First machine version that stores the drained flag in the replicated state.
 const PERSISTED_DRAIN_VERSION: u32 = 2;
 /// How long a drained member waits without a leader before it campaigns. This gives the others several elections.
-pub(super) const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
+pub(in crate::raft) const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How often a drained member checks for a leader.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
@@ -30,7 +30,7 @@ impl Consensus {
     }
 
     /// Drains this member, or undoes the drain.
-    pub(super) async fn drain(&self, request: &DrainRequest) -> ManageResult {
+    pub(in crate::raft) async fn drain(&self, request: &DrainRequest) -> ManageResult {
         if request.name != self.inner.name {
             return Err(ManageError::Refused(format!("this member is {}, not {}", self.inner.name, request.name)));
         }
@@ -73,25 +73,25 @@ impl Consensus {
     }
 
     /// Enables or disables elections on this member according to [`Consensus::may_lead`].
-    pub(super) fn update_election_eligibility(&self) {
+    pub(in crate::raft) fn update_election_eligibility(&self) {
         self.inner.failover.is_last_resort.store(false, Ordering::Relaxed);
         self.update_election_switch();
     }
 
     /// Tells openraft whether its own timer may start an election. A leader needs that to end a failed
     /// [transfer](super::hand_over).
-    pub(super) fn update_election_switch(&self) {
+    pub(in crate::raft) fn update_election_switch(&self) {
         let is_working_leader = self.inner.raft.is_leader() && self.has_working_storage();
         self.inner.raft.runtime_config().elect(self.may_campaign() || is_working_leader);
     }
 
     /// Returns whether this member campaigns when it has no leader.
-    pub(super) fn may_campaign(&self) -> bool {
+    pub(in crate::raft) fn may_campaign(&self) -> bool {
         self.may_lead() || (self.inner.failover.is_last_resort.load(Ordering::Relaxed) && self.has_working_storage())
     }
 
     /// Returns whether this member may become the leader: it is not drained, held back, rejoining, stalled or failed.
-    pub(super) fn may_lead(&self) -> bool {
+    pub(in crate::raft) fn may_lead(&self) -> bool {
         !self.avoids_leading() && !self.is_rejoining() && self.has_working_storage()
     }
 
@@ -104,7 +104,7 @@ impl Consensus {
     }
 
     /// Keeps this member's in-memory drained flag in sync with the replicated state.
-    pub(super) async fn watch_drained_flag(self) {
+    pub(in crate::raft) async fn watch_drained_flag(self) {
         let mut snapshots = self.subscribe();
         let mut previous = None;
         loop {
@@ -137,7 +137,7 @@ impl Consensus {
     }
 
     /// Campaigns if no other member gets elected. A drained member then transfers leadership as soon as possible.
-    pub(super) async fn lead_as_last_resort(self) {
+    pub(in crate::raft) async fn lead_as_last_resort(self) {
         let mut leaderless = Duration::ZERO;
         loop {
             tokio::select! {

@@ -41,7 +41,7 @@ const RESTART_CAMPAIGN_INTERVAL: Duration = Duration::from_millis(200);
 const AGREEMENT_TTL: Duration = Duration::from_secs(2);
 
 /// This member's fast failover state.
-pub(super) struct FailoverState {
+pub(in crate::raft) struct FailoverState {
     /// ID of the leader whose replication stream broke most recently.
     broken_stream: watch::Sender<Option<u64>>,
     /// The leader's vote that this member agreed to replace, and when.
@@ -49,17 +49,17 @@ pub(super) struct FailoverState {
     /// The vote whose holder has been silent for the election timeout.
     expired_lease: Mutex<Option<Vote>>,
     /// Set while this member leads, but no quorum has responded within the election timeout.
-    pub(super) quorum_lost: AtomicBool,
+    pub(in crate::raft) quorum_lost: AtomicBool,
     /// Set after this member has stepped down because it could not commit.
-    pub(super) held_back_until: Mutex<Option<tokio::time::Instant>>,
+    pub(in crate::raft) held_back_until: Mutex<Option<tokio::time::Instant>>,
     /// When this member's last transfer of leadership failed, if it did.
-    pub(super) transfer_failed_at: Mutex<Option<tokio::time::Instant>>,
+    pub(in crate::raft) transfer_failed_at: Mutex<Option<tokio::time::Instant>>,
     /// Set while this member campaigns although it is drained or held back.
-    pub(super) is_last_resort: AtomicBool,
+    pub(in crate::raft) is_last_resort: AtomicBool,
     /// Set while this member's disk is stalled.
-    pub(super) is_stalled: AtomicBool,
+    pub(in crate::raft) is_stalled: AtomicBool,
     /// Set while its disk is too slow for an election.
-    pub(super) is_disk_slow: AtomicBool,
+    pub(in crate::raft) is_disk_slow: AtomicBool,
 }
 
 impl Default for FailoverState {
@@ -79,12 +79,12 @@ impl Default for FailoverState {
 }
 
 impl FailoverState {
-    pub(super) fn set_expired_lease(&self, vote: Option<Vote>) {
+    pub(in crate::raft) fn set_expired_lease(&self, vote: Option<Vote>) {
         *self.expired_lease.locked() = vote;
     }
 
     /// Returns whether the holder of this member's vote has been silent for the election timeout.
-    pub(super) fn is_leader_silent(&self) -> bool {
+    pub(in crate::raft) fn is_leader_silent(&self) -> bool {
         self.expired_lease.locked().is_some()
     }
 
@@ -103,16 +103,16 @@ impl FailoverState {
 }
 
 /// Guard owned by an incoming replication stream. Reports the stream as broken if it is dropped before a clean end.
-pub(super) struct AppendStreamGuard {
+pub(in crate::raft) struct AppendStreamGuard {
     consensus: Consensus,
     /// The sender's ID, known after the first message.
-    pub(super) from: Option<u64>,
+    pub(in crate::raft) from: Option<u64>,
     /// Whether the stream ended cleanly.
-    pub(super) ended: bool,
+    pub(in crate::raft) ended: bool,
 }
 
 impl AppendStreamGuard {
-    pub(super) fn new(consensus: Consensus) -> Self {
+    pub(in crate::raft) fn new(consensus: Consensus) -> Self {
         Self { consensus, from: None, ended: false }
     }
 }
@@ -127,7 +127,7 @@ impl Drop for AppendStreamGuard {
 
 impl Consensus {
     /// Attempts a fast failover whenever a leader's replication stream breaks.
-    pub(super) async fn run_fast_failover(self) {
+    pub(in crate::raft) async fn run_fast_failover(self) {
         let mut broken = self.inner.failover.broken_stream.subscribe();
         loop {
             tokio::select! {
@@ -145,7 +145,7 @@ impl Consensus {
 
     /// Campaigns immediately if this member was the leader before it restarted. That leadership has certainly ended, so
     /// there is no need to wait for the election timeout.
-    pub(super) async fn campaign_after_restart(self) {
+    pub(in crate::raft) async fn campaign_after_restart(self) {
         use openraft::async_runtime::WatchReceiver as _;
         let mut first_term = None;
         for _ in 0..RESTART_CAMPAIGN_ATTEMPTS {
@@ -214,7 +214,7 @@ impl Consensus {
     }
 
     /// Serves a `Lost` request: probes the leader and, if it is down, agrees to replace it.
-    pub(super) async fn confirm_leader_failure(&self, request: LostRequest) -> LostResponse {
+    pub(in crate::raft) async fn confirm_leader_failure(&self, request: LostRequest) -> LostResponse {
         let vote = request.vote.unwrap_or_default();
         let leader_is_down =
             self.leader_vote(vote.node_id) == Some(vote) && self.refuses_connections(vote.node_id).await;
@@ -226,21 +226,24 @@ impl Consensus {
     }
 
     /// Returns this member's vote as last published, which may trail the one in Raft's core.
-    pub(super) fn current_vote(&self) -> raft_types::Vote {
+    pub(in crate::raft) fn current_vote(&self) -> raft_types::Vote {
         use openraft::async_runtime::WatchReceiver as _;
         self.inner.raft.metrics().borrow_watched().vote
     }
 
     /// Returns whether the lease of the leader with `vote` is void: it has expired, this member agreed that the leader is
     /// down, or the leader itself is the `candidate`.
-    pub(super) fn can_ignore_leader_lease(&self, vote: raft_types::Vote, candidate: u64) -> bool {
+    pub(in crate::raft) fn can_ignore_leader_lease(&self, vote: raft_types::Vote, candidate: u64) -> bool {
         let vote = codec::encode_vote(&vote);
         let failover = &self.inner.failover;
         vote.node_id == candidate || failover.has_agreed_to_replace(&vote) || failover.has_lease_expired(&vote)
     }
 
     /// Evaluates a pre-vote request as openraft does, but ignores the leader lease.
-    pub(super) async fn pre_vote_ignoring_lease(&self, request: &VoteRequest<TypeConfig>) -> VoteResponse<TypeConfig> {
+    pub(in crate::raft) async fn pre_vote_ignoring_lease(
+        &self,
+        request: &VoteRequest<TypeConfig>,
+    ) -> VoteResponse<TypeConfig> {
         let vote = self.current_vote();
         let last = self.last_log_id().await;
         let granted = request.vote > vote && request.last_log_id >= last;

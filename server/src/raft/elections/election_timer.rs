@@ -12,7 +12,7 @@ const CALM_TICKS_PER_TIMEOUT: u32 = 4;
 
 /// What a member's vote makes it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Role {
+pub(in crate::raft) enum Role {
     Leader,
     Follower,
     /// It has voted for a candidate, possibly itself, that has not become the leader yet.
@@ -21,30 +21,30 @@ pub(super) enum Role {
 
 /// What happened since the previous tick.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Tick {
-    pub(super) role: Role,
+pub(in crate::raft) struct Tick {
+    pub(in crate::raft) role: Role,
     /// Whether the vote changed, the leader made contact or, on the leader, a quorum responded.
-    pub(super) progressed: bool,
+    pub(in crate::raft) progressed: bool,
     /// How long ago that was.
-    pub(super) progress_age: Duration,
-    pub(super) elapsed: Duration,
+    pub(in crate::raft) progress_age: Duration,
+    pub(in crate::raft) elapsed: Duration,
     /// How much longer an election takes here than with a fast network and disk.
-    pub(super) allowance: Duration,
+    pub(in crate::raft) allowance: Duration,
     /// A random number from 0 to 1.
-    pub(super) jitter: f64,
+    pub(in crate::raft) jitter: f64,
 }
 
 /// What to do until the next tick.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Decision {
+pub(in crate::raft) struct Decision {
     /// The current leader no longer has a claim on this member's vote. If it is this member, it refuses writes.
-    pub(super) lease_expired: bool,
+    pub(in crate::raft) lease_expired: bool,
     /// Send no heartbeats, so that followers that can receive from this leader but not reply elect another.
-    pub(super) pause_heartbeats: bool,
-    pub(super) campaign: bool,
+    pub(in crate::raft) pause_heartbeats: bool,
+    pub(in crate::raft) campaign: bool,
 }
 
-pub(super) struct ElectionTimer {
+pub(in crate::raft) struct ElectionTimer {
     timing: Timing,
     /// Time since the last progress.
     silence: Duration,
@@ -57,7 +57,7 @@ pub(super) struct ElectionTimer {
 }
 
 impl ElectionTimer {
-    pub(super) fn new(timing: Timing, jitter: f64) -> Self {
+    pub(in crate::raft) fn new(timing: Timing, jitter: f64) -> Self {
         Self {
             timing,
             silence: Duration::ZERO,
@@ -68,7 +68,7 @@ impl ElectionTimer {
     }
 
     /// Returns the time until the next tick.
-    pub(super) fn period(&self) -> Duration {
+    pub(in crate::raft) fn period(&self) -> Duration {
         if self.is_calm {
             self.timing.election_timeout() / CALM_TICKS_PER_TIMEOUT
         } else {
@@ -76,7 +76,7 @@ impl ElectionTimer {
         }
     }
 
-    pub(super) fn advance(&mut self, tick: Tick) -> Decision {
+    pub(in crate::raft) fn advance(&mut self, tick: Tick) -> Decision {
         let (timeout, delay) = (self.timing.election_timeout(), self.timing.campaign_delay(tick.jitter));
         // A stall of this member, such as a slow write of its vote, says nothing about the others.
         let elapsed = tick.elapsed.min(self.period().max(self.timing.heartbeat_interval()));

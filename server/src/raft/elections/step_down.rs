@@ -4,7 +4,7 @@
 //! an election. If that brings no new leader, it carries on.
 
 use crate::raft::Consensus;
-use crate::raft::drained::LEADERLESS_TIMEOUT;
+use crate::raft::elections::drained::LEADERLESS_TIMEOUT;
 use crate::raft::replication::progress::{Blockage, Position, ReplicationProgress, is_quorum};
 use fairlead_proto::lock::MutexExt as _;
 use openraft::async_runtime::WatchReceiver as _;
@@ -20,12 +20,12 @@ const SILENT_TIMEOUTS: u32 = 5;
 
 impl Consensus {
     /// Returns whether this member has lately stepped down.
-    pub(super) fn is_held_back(&self) -> bool {
+    pub(in crate::raft) fn is_held_back(&self) -> bool {
         self.inner.failover.held_back_until.locked().is_some()
     }
 
     /// Lets this member campaign again once [`HOLD_BACK`] has passed.
-    pub(super) fn expire_hold_back(&self) {
+    pub(in crate::raft) fn expire_hold_back(&self) {
         let expired = self.inner.failover.held_back_until.locked().take_if(|until| *until <= Instant::now());
         if expired.is_some() {
             self.update_election_eligibility();
@@ -33,7 +33,7 @@ impl Consensus {
     }
 
     /// Adds the followers' current positions to `progress`.
-    pub(super) fn observe_replication(&self, progress: &mut ReplicationProgress, elapsed: Duration) {
+    pub(in crate::raft) fn observe_replication(&self, progress: &mut ReplicationProgress, elapsed: Duration) {
         if self.inner.leader.borrow().is_some_and(|leader| leader != self.inner.id) {
             *progress = ReplicationProgress::default();
             return;
@@ -54,25 +54,25 @@ impl Consensus {
     }
 
     /// Returns what has kept this leader from committing for `limit`, if anything has.
-    pub(super) fn blockage(&self, progress: &ReplicationProgress, limit: Duration) -> Option<Blockage> {
+    pub(in crate::raft) fn blockage(&self, progress: &ReplicationProgress, limit: Duration) -> Option<Blockage> {
         let stored = self.inner.raft.metrics().borrow_watched().membership_config.clone();
         progress.blockage(self.inner.id, stored.membership().get_joint_config(), limit)
     }
 
     /// Returns whether the other voters are a quorum, without those whose disks are too slow for an election.
-    pub(super) fn could_others_elect(&self) -> bool {
+    pub(in crate::raft) fn could_others_elect(&self) -> bool {
         self.is_fast_quorum(|id| id != self.inner.id)
     }
 
     /// Returns whether the `chosen` voters are a quorum, without those whose disks are too slow for an election.
-    pub(super) fn is_fast_quorum(&self, chosen: impl Fn(u64) -> bool) -> bool {
+    pub(in crate::raft) fn is_fast_quorum(&self, chosen: impl Fn(u64) -> bool) -> bool {
         let stored = self.inner.raft.metrics().borrow_watched().membership_config.clone();
         let fast = stored.membership().voter_ids().filter(|id| chosen(*id) && !self.is_member_slow(*id)).collect();
         is_quorum(stored.membership().get_joint_config(), &fast)
     }
 
     /// Stays silent until another member leads, or has had the time to get elected.
-    pub(super) async fn step_down(&self) {
+    pub(in crate::raft) async fn step_down(&self) {
         tracing::warn!("this leader's heartbeats reach a quorum, but its writes do not; stepping down");
         *self.inner.failover.held_back_until.locked() = Some(Instant::now() + HOLD_BACK);
         self.update_election_eligibility();

@@ -6,7 +6,7 @@
 
 use crate::raft::Consensus;
 use crate::raft::core_state;
-use crate::raft::election_timer::{ElectionTimer, Role, Tick};
+use crate::raft::elections::election_timer::{ElectionTimer, Role, Tick};
 use crate::raft::replication::network::PeerConnection;
 use crate::raft::replication::progress::is_quorum;
 use crate::runtime::beat;
@@ -61,7 +61,7 @@ impl Consensus {
     }
 
     /// Runs the timers, and watches the disk, the links and the reads, until this member shuts down.
-    pub(super) async fn run_timers(self) {
+    pub(in crate::raft) async fn run_timers(self) {
         let campaign_due = Notify::new();
         tokio::select! {
             () = self.inner.cancel.cancelled() => {}
