@@ -6,7 +6,7 @@
 
 use crate::machine::{Snapshot, State};
 use crate::raft::health::{Check, Data, Health, ReadRecord, Storage, describe_state};
-use crate::raft::read::READ_TIMEOUT;
+use crate::raft::reads::read::READ_TIMEOUT;
 use crate::raft::{Consensus, ReadError};
 use crate::runtime::{beat, starvation};
 use fairlead_proto::lock::MutexExt as _;

@@ -14,7 +14,7 @@ use crate::raft::forward::Forwarder;
 use crate::raft::peers::Peers;
 use crate::raft::peers::greeting::Greeter;
 use crate::raft::propose::MAX_PROPOSALS;
-use crate::raft::read::{ReadQueue, Waiter};
+use crate::raft::reads::read::{ReadQueue, Waiter};
 use crate::raft::rejoin;
 use crate::raft::replication::network::Network;
 use crate::raft::rollback::RollbackDetector;

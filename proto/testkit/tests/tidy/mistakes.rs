@@ -54,7 +54,7 @@ const COVERING_TESTS: &[(usize, &[(&str, &str)])] = &[
     (
         4,
         &[
-            ("server/src/raft/read.rs", "reader_never_joins_round_in_progress"),
+            ("server/src/raft/reads/read.rs", "reader_never_joins_round_in_progress"),
             ("server/tests/it/three_servers.rs", "reads_on_every_member_see_acknowledged_writes"),
         ],
     ),

@@ -35,7 +35,7 @@ impl peer_reads_server::PeerReads for PeerService {
 
 /// Requests read indexes from the leader, one at a time.
 #[derive(Default)]
-pub(super) struct ReadIndexClient(Mutex<Option<(u64, Transport)>>);
+pub(in crate::raft) struct ReadIndexClient(Mutex<Option<(u64, Transport)>>);
 
 /// How to reach one leader.
 enum Transport {
@@ -46,7 +46,12 @@ enum Transport {
 
 impl ReadIndexClient {
     /// Sends `request` to `leader`. If this fails or is cancelled, the next call opens a new stream.
-    pub(super) async fn request(&self, peers: &Peers, leader: u64, request: ReadIndexRequest) -> Result<u64, Status> {
+    pub(in crate::raft) async fn request(
+        &self,
+        peers: &Peers,
+        leader: u64,
+        request: ReadIndexRequest,
+    ) -> Result<u64, Status> {
         let unknown = || Status::unavailable("the leader's address is not known to this member");
         let closed = || Status::unavailable("the leader closed the stream");
         let known = self.0.locked().take().filter(|(id, _)| *id == leader);

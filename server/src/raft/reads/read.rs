@@ -11,7 +11,7 @@
 use crate::machine::Snapshot;
 use crate::raft::Consensus;
 use crate::raft::core_state;
-use crate::raft::read_stream::ReadIndexClient;
+use crate::raft::reads::read_stream::ReadIndexClient;
 use crate::storage::codec;
 use crate::storage::raft_types::{LogId, Vote};
 use fairlead_proto::internal::v1::ReadIndexRequest;
@@ -25,7 +25,7 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout, timeout_at};
 
 /// Timeout for a read, including any election that it has to wait for.
-pub(super) const READ_TIMEOUT: Duration = Duration::from_secs(3);
+pub(in crate::raft) const READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// Timeout for one attempt within a round.
 const ATTEMPT_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of round trips by which those timeouts grow. A follower's read takes one to the leader and up to two there,
