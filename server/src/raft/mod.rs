@@ -4,19 +4,16 @@
 //! `network` adapt openraft, `timers` schedules heartbeats and elections, and `service` implements the peer API. Only
 //! this module and `storage`, which defines the Raft type parameters, depend on openraft.
 
-mod backlog;
 mod config;
 mod core_state;
 mod disk_stall;
 mod elections;
 pub mod fence;
-mod forward;
 pub(crate) mod health;
 mod health_check;
 mod liveness;
 pub mod membership;
 pub(crate) mod peers;
-mod propose;
 pub mod proposer;
 mod reads;
 mod rejoin;
@@ -25,13 +22,14 @@ mod rollback;
 mod service;
 mod start;
 pub(crate) mod timing;
+mod writes;
 
-pub use propose::ProposeError;
 pub use reads::read::ReadError;
 pub use service::PeerApi;
 pub(crate) use start::Advertising;
 pub use start::{ConsensusConfig, StartError};
 pub use timing::{Timing, TimingError};
+pub use writes::propose::ProposeError;
 
 use crate::machine::Snapshot;
 use crate::runtime::blocking;
@@ -43,7 +41,6 @@ use crate::storage::raft_types::TypeConfig;
 use crate::storage::{OpenTracker, Published, StateMachine};
 use elections::fast_failover::FailoverState;
 use fairlead_proto::internal::v1::{Member, PeerHeader, peer_client::PeerClient};
-use forward::Forwarder;
 use liveness::ApplyProgress;
 use peers::Peers;
 use reads::read::ReadQueue;
@@ -54,6 +51,7 @@ use std::time::Duration;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio_util::sync::CancellationToken;
 use tonic::transport::Channel;
+use writes::forward::Forwarder;
 
 #[cfg(not(without_compat))]
 #[doc(hidden)]
@@ -91,7 +89,7 @@ struct Inner {
     read_queue: ReadQueue,
     /// Limits the number of proposals in flight.
     proposal_permits: Semaphore,
-    backlog: backlog::Backlog,
+    backlog: writes::backlog::Backlog,
     forwarder: Forwarder,
     failure: watch::Sender<Option<String>>,
     cancel: CancellationToken,
@@ -304,7 +302,7 @@ impl Consensus {
     /// Returns the number of proposals from this member that are waiting for an outcome.
     #[must_use]
     pub fn in_flight_proposals(&self) -> usize {
-        propose::MAX_PROPOSALS.saturating_sub(self.inner.proposal_permits.available_permits())
+        writes::propose::MAX_PROPOSALS.saturating_sub(self.inner.proposal_permits.available_permits())
     }
 
     /// Returns the free bytes on the data directory's file system as measured once a second, or `None` if they cannot

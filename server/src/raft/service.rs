@@ -2,13 +2,13 @@
 
 use crate::pki::Identity;
 use crate::raft::elections::fast_failover::AppendStreamGuard;
-use crate::raft::forward;
 use crate::raft::membership::ManageError;
 use crate::raft::peers::greeting::Greeter;
 use crate::raft::peers::{Peers, removed_status};
 use crate::raft::replication::messages::{
     decode_append_request, decode_vote_request, encode_append_response, encode_vote_response, required_vote,
 };
+use crate::raft::writes::forward;
 use crate::raft::{Consensus, Raft};
 use crate::storage::{SnapshotStore, codec};
 use crate::transport::listener::Caller;

@@ -10,15 +10,15 @@ use crate::machine::ranges::Cidrs;
 use crate::raft::config::raft_config;
 use crate::raft::elections::fast_failover::FailoverState;
 use crate::raft::fence;
-use crate::raft::forward::Forwarder;
 use crate::raft::peers::Peers;
 use crate::raft::peers::greeting::Greeter;
-use crate::raft::propose::MAX_PROPOSALS;
 use crate::raft::reads::read::{ReadQueue, Waiter};
 use crate::raft::rejoin;
 use crate::raft::replication::network::Network;
 use crate::raft::rollback::RollbackDetector;
 use crate::raft::service::{MAX_INCOMING_SNAPSHOTS, PeerApi, PeerService};
+use crate::raft::writes::forward::Forwarder;
+use crate::raft::writes::propose::MAX_PROPOSALS;
 use crate::raft::{Consensus, Inner, Timing};
 use crate::runtime::open_files::Port;
 use crate::storage::data_dir::{self, cluster_file};
@@ -308,7 +308,7 @@ impl Consensus {
             leader,
             read_queue,
             proposal_permits: Semaphore::new(MAX_PROPOSALS),
-            backlog: super::backlog::Backlog::default(),
+            backlog: super::writes::backlog::Backlog::default(),
             forwarder,
             failure,
             cancel,

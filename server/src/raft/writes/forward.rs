@@ -9,8 +9,8 @@
 use crate::pki::Identity;
 use crate::raft::peers::connections::Connection;
 use crate::raft::peers::{Peers, peer_client, was_never_sent};
-use crate::raft::propose::{PROPOSAL_TIMEOUT, forwarding_allowance};
 use crate::raft::service::PeerService;
+use crate::raft::writes::propose::{PROPOSAL_TIMEOUT, forwarding_allowance};
 use crate::raft::{Consensus, ProposeError};
 use crate::runtime::beat;
 use crate::storage::Published;

@@ -6,8 +6,8 @@
 //! `LogEntryDiscarded`, which is an unknown outcome.
 
 use crate::raft::Consensus;
-use crate::raft::backlog::{SMALL_WRITE_BYTES, Ticket};
 use crate::raft::peers::rate::transfer_allowance;
+use crate::raft::writes::backlog::{SMALL_WRITE_BYTES, Ticket};
 use crate::runtime::detached::Detached;
 use crate::storage::raft_types::{EncodedEntry, TypeConfig};
 use fairlead_proto::internal::v1::{Entry, Outcome};
@@ -163,7 +163,7 @@ impl Consensus {
     }
 
     /// Proposes to the local Raft node without forwarding. On success, this member has applied the entry.
-    pub(super) async fn propose_locally(&self, entry: EncodedEntry, deadline: Instant) -> CommitResult {
+    pub(in crate::raft) async fn propose_locally(&self, entry: EncodedEntry, deadline: Instant) -> CommitResult {
         if !entry.has_known_command() {
             return Err(ProposeError::NotProposed("the entry has no command".into()));
         }
@@ -187,7 +187,7 @@ impl Consensus {
     }
 
     /// Returns a ticket for a forwarded entry that need not wait, and is no retry of one that was applied.
-    pub(super) fn admit_at_once(&self, entry: &EncodedEntry) -> Option<Ticket> {
+    pub(in crate::raft) fn admit_at_once(&self, entry: &EncodedEntry) -> Option<Ticket> {
         let bytes = Some(entry.encoded().len()).filter(|bytes| *bytes <= SMALL_WRITE_BYTES)?;
         let ticket = self.inner.backlog.try_admit(bytes, entry.request().as_ref())?;
         self.earlier_outcome(entry).is_none().then_some(ticket)
@@ -195,7 +195,7 @@ impl Consensus {
 
     /// Proposes forwarded entries to the local Raft node in order, and yields one result for each. The caller must have
     /// checked that every command is known.
-    pub(super) async fn propose_batch_locally(
+    pub(in crate::raft) async fn propose_batch_locally(
         &self,
         entries: Vec<EncodedEntry>,
         tickets: Vec<Ticket>,
@@ -233,7 +233,7 @@ impl Consensus {
 }
 
 /// Returns the additional time for an entry that crosses one link to the leader, and another from there.
-pub(super) fn forwarding_allowance(bytes: usize) -> Duration {
+pub(in crate::raft) fn forwarding_allowance(bytes: usize) -> Duration {
     2 * transfer_allowance(bytes)
 }
 

@@ -14,17 +14,17 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 /// A write above this size is large.
-pub(super) const SMALL_WRITE_BYTES: usize = 8 * 1024;
+pub(in crate::raft) const SMALL_WRITE_BYTES: usize = 8 * 1024;
 /// The unfinished writes of each size class should take no longer than this.
 const WINDOW_TIME: Duration = Duration::from_secs(1);
 const WINDOW_BYTES: RangeInclusive<usize> = 128 * 1024..=2 * 1024 * 1024;
 
 /// The client and the sequence number of a request.
-pub(super) type RequestKey = (String, u64);
+pub(in crate::raft) type RequestKey = (String, u64);
 
 /// The writes that this member has proposed, and whose outcome is not known yet. Clones share them.
 #[derive(Clone, Default)]
-pub(super) struct Backlog(Arc<Shared>);
+pub(in crate::raft) struct Backlog(Arc<Shared>);
 
 #[derive(Default)]
 struct Shared {
@@ -44,7 +44,7 @@ struct State {
 }
 
 /// Counts a write as unfinished until it is dropped.
-pub(super) struct Ticket {
+pub(in crate::raft) struct Ticket {
     backlog: Backlog,
     bytes: usize,
     request: Option<RequestKey>,
@@ -59,7 +59,7 @@ fn class(bytes: usize) -> usize {
 
 impl Backlog {
     /// Waits until there is room for a write, and until an earlier attempt of its `request` has ended. Cancel safe.
-    pub(super) async fn admit(&self, bytes: usize, request: Option<&RequestKey>) -> Ticket {
+    pub(in crate::raft) async fn admit(&self, bytes: usize, request: Option<&RequestKey>) -> Ticket {
         loop {
             // A retry must not hold its turn while it waits for the earlier attempt.
             self.wait_until(|state| (!state.has(request)).then_some(())).await;
@@ -72,14 +72,14 @@ impl Backlog {
     }
 
     /// Like [`Self::admit`], for a write that need not wait.
-    pub(super) fn try_admit(&self, bytes: usize, request: Option<&RequestKey>) -> Option<Ticket> {
+    pub(in crate::raft) fn try_admit(&self, bytes: usize, request: Option<&RequestKey>) -> Option<Ticket> {
         let _turn = self.0.turns[class(bytes)].try_lock().ok()?;
         let mut state = self.0.state.locked();
         if state.has_room(bytes) { self.issue(&mut state, bytes, request) } else { None }
     }
 
     /// Returns whether an attempt of `request` is unfinished.
-    pub(super) fn is_unfinished(&self, request: Option<&RequestKey>) -> bool {
+    pub(in crate::raft) fn is_unfinished(&self, request: Option<&RequestKey>) -> bool {
         self.0.state.locked().has(request)
     }
 
@@ -124,7 +124,7 @@ impl State {
 
 impl Ticket {
     /// Ends a write that has been committed, and so has measured the links.
-    pub(super) fn committed(self) {
+    pub(in crate::raft) fn committed(self) {
         let now = Instant::now();
         self.backlog.0.state.locked().rate.record(self.total_bytes, now - self.admitted_at, now);
     }
