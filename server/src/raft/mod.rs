@@ -6,12 +6,9 @@
 
 mod config;
 mod core_state;
-mod disk_stall;
 mod elections;
 pub mod fence;
 pub(crate) mod health;
-mod health_check;
-mod liveness;
 pub mod membership;
 pub(crate) mod peers;
 pub mod proposer;
@@ -41,7 +38,7 @@ use crate::storage::raft_types::TypeConfig;
 use crate::storage::{OpenTracker, Published, StateMachine};
 use elections::fast_failover::FailoverState;
 use fairlead_proto::internal::v1::{Member, PeerHeader, peer_client::PeerClient};
-use liveness::ApplyProgress;
+use health::liveness::ApplyProgress;
 use peers::Peers;
 use reads::read::ReadQueue;
 use std::collections::BTreeSet;

@@ -293,7 +293,7 @@ impl Consensus {
             stop_if_removed(id, peers.clone(), snapshots.clone(), leader.clone(), failure.clone(), cancel.clone());
         tokio::spawn(log_panic("removal monitor", removal));
         let forwarder = Forwarder::new(peers.clone(), published.clone());
-        let read_record = super::health_check::initial_record(id, &snapshots.borrow().state);
+        let read_record = super::health::check::initial_record(id, &snapshots.borrow().state);
         let inner = Inner {
             name: config.name.clone(),
             data_dir: config.data_dir.clone(),

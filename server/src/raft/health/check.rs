@@ -27,7 +27,7 @@ fn is_initialized(state: &State) -> bool {
 }
 
 /// Starts the record of the reads of member `id`, which has loaded `state` from its disk.
-pub(super) fn initial_record(id: u64, state: &State) -> ReadRecord {
+pub(in crate::raft) fn initial_record(id: u64, state: &State) -> ReadRecord {
     // A member's record is appended when it joins, and again after a restore. Whoever has applied it has all that was
     // committed by then.
     ReadRecord::new(is_initialized(state) && state.member(id).is_some())
@@ -108,7 +108,7 @@ impl Consensus {
     }
 
     /// Checks with linearizable reads that this member keeps up with a quorum, forever.
-    pub(super) async fn watch_reads(&self) {
+    pub(in crate::raft) async fn watch_reads(&self) {
         let mut timeout = FIRST_CHECK_TIMEOUT;
         loop {
             // While reads fail slowly, one is always waiting. That one notices at once when they work again.

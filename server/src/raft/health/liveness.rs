@@ -2,7 +2,7 @@
 
 use crate::raft::Consensus;
 use crate::raft::core_state;
-use crate::raft::disk_stall::SLOW_CALL;
+use crate::raft::health::disk_stall::SLOW_CALL;
 use fairlead_proto::lock::MutexExt as _;
 use std::time::{Duration, Instant};
 
@@ -11,7 +11,7 @@ const APPLY_STALL_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// Detects a stalled state machine. While entries are pending, holds the applied index and when it was first observed.
 #[derive(Debug, Default)]
-pub(super) struct ApplyProgress(Option<(u64, Instant)>);
+pub(in crate::raft) struct ApplyProgress(Option<(u64, Instant)>);
 
 impl ApplyProgress {
     /// Returns `false` if committed entries are pending and `applied` has not advanced for [`APPLY_STALL_TIMEOUT`].

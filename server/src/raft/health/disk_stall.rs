@@ -25,7 +25,7 @@ const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 /// Time for the pause between two slow calls, during which the disk still counts as slow.
 const SLOW_DISK_MARGIN: Duration = Duration::from_secs(3);
 /// A call that has been in flight for this long is reported as the disk's latency.
-pub(super) const SLOW_CALL: Duration = Duration::from_secs(1);
+pub(in crate::raft) const SLOW_CALL: Duration = Duration::from_secs(1);
 
 impl Consensus {
     /// Returns whether a call to this member's disk has been in flight for too long.
@@ -46,7 +46,7 @@ impl Consensus {
     }
 
     /// Probes the disk and watches for stalls, forever.
-    pub(super) async fn watch_disk(&self) {
+    pub(in crate::raft) async fn watch_disk(&self) {
         tokio::join!(self.probe_periodically(), self.detect_stalls());
     }
 

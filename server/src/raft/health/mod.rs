@@ -1,7 +1,12 @@
-//! Derives a member's state from what it has observed. Pure; `health_check` makes the observations.
+//! A member's own health. This file is pure, and derives the member's state from the observations that `check` makes.
+//! `disk_stall` detects a slow or hung disk, and `liveness` answers the watchdog.
 //!
 //! Everything that depends on a member's health asks here: the health endpoints, stale reads, the endpoints of the
 //! `kubernetes` Service, the rules for giving up leadership, and the status.
+
+pub(super) mod check;
+mod disk_stall;
+pub(super) mod liveness;
 
 use crate::runtime::alarms::is_disk_stalled;
 use fairlead_proto::v1::{MemberState, MemberStatus};
@@ -12,7 +17,7 @@ const MAX_LATE_CHECKS: u32 = 3;
 
 /// The condition of a member's storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Storage {
+pub(in crate::raft) enum Storage {
     Working,
     Slow,
     Stalled,
@@ -21,7 +26,7 @@ pub(super) enum Storage {
 
 /// Whether a member has a usable copy of the cluster's state.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Data {
+pub(in crate::raft) enum Data {
     /// It has caught up at some time since it joined or was restored.
     Complete,
     /// It has not applied the entry that initializes the cluster, or that starts the history of a restored one.
@@ -34,7 +39,7 @@ pub(super) enum Data {
 
 /// How a member's linearizable reads have lately ended.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) enum Reads {
+pub(in crate::raft) enum Reads {
     /// None has ended since the member started.
     #[default]
     Untried,
@@ -49,7 +54,7 @@ pub(super) enum Reads {
 
 /// The result of one periodic read.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Check {
+pub(in crate::raft) enum Check {
     Confirmed,
     /// The member is making progress, but did not reach the read's index in time.
     Behind,
@@ -63,26 +68,26 @@ pub(super) enum Check {
 
 /// Sums up a member's reads.
 #[derive(Debug, Default)]
-pub(super) struct ReadRecord {
-    pub(super) reads: Reads,
-    pub(super) has_caught_up: bool,
+pub(in crate::raft) struct ReadRecord {
+    pub(in crate::raft) reads: Reads,
+    pub(in crate::raft) has_caught_up: bool,
     /// The checks in a row that were late.
     late_checks: u32,
 }
 
 impl ReadRecord {
     /// Starts the record of a member whose stored state shows whether it has ever caught up.
-    pub(super) fn new(has_caught_up: bool) -> Self {
+    pub(in crate::raft) fn new(has_caught_up: bool) -> Self {
         Self { has_caught_up, ..Self::default() }
     }
 
     /// Records that some caller's read has succeeded. A member thus serves again as soon as a leader is elected.
-    pub(super) fn record_success(&mut self) {
+    pub(in crate::raft) fn record_success(&mut self) {
         self.reads = Reads::Confirmed;
         self.has_caught_up = true;
     }
 
-    pub(super) fn record_check(&mut self, check: Check) {
+    pub(in crate::raft) fn record_check(&mut self, check: Check) {
         let is_late = matches!(check, Check::Behind | Check::Starved);
         self.late_checks = if is_late { self.late_checks.saturating_add(1) } else { 0 };
         let is_excused = self.reads == Reads::Confirmed && self.late_checks <= MAX_LATE_CHECKS;
@@ -99,14 +104,14 @@ impl ReadRecord {
 /// What a member knows about its health at one instant.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Health {
-    pub(super) storage: Storage,
-    pub(super) data: Data,
-    pub(super) reads: Reads,
+    pub(in crate::raft) storage: Storage,
+    pub(in crate::raft) data: Data,
+    pub(in crate::raft) reads: Reads,
     /// Whether large messages have not reached the leader for a long time. Reads are small, and pass.
-    pub(super) is_leader_link_blocked: bool,
-    pub(super) hears_leader: bool,
+    pub(in crate::raft) is_leader_link_blocked: bool,
+    pub(in crate::raft) hears_leader: bool,
     /// Whether another member said that it serves, in its last response to a ping.
-    pub(super) is_other_serving: bool,
+    pub(in crate::raft) is_other_serving: bool,
 }
 
 impl Health {
@@ -152,7 +157,7 @@ impl Health {
     }
 
     /// Returns whether an election would time out while it waits for this member's disk.
-    pub(super) fn is_disk_slow(self) -> bool {
+    pub(in crate::raft) fn is_disk_slow(self) -> bool {
         self.storage != Storage::Working
     }
 
