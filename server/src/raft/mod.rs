@@ -1,8 +1,10 @@
 //! Raft consensus: member startup, write proposals routed to the leader, and linearizable reads on any member.
 //!
-//! The rest of the server uses [`Consensus`], mainly through the methods in `propose` and `read`. `config` and
-//! `network` adapt openraft, `timers` schedules heartbeats and elections, and `service` implements the peer API. Only
-//! this module and `storage`, which defines the Raft type parameters, depend on openraft.
+//! The rest of the server uses [`Consensus`], mainly through the methods in `writes` and `reads`. `start` creates it, and
+//! `service` implements the peer API. `peers` connects to the other members, `replication` carries openraft's messages
+//! to them, and `elections` decides who leads. `health` watches this member, and `recovery` deals with its lost data.
+//!
+//! Only this module and `storage`, which defines the Raft type parameters, depend on openraft.
 
 mod config;
 mod core_state;
@@ -13,9 +15,8 @@ pub mod membership;
 pub(crate) mod peers;
 pub mod proposer;
 mod reads;
-mod rejoin;
+mod recovery;
 mod replication;
-mod rollback;
 mod service;
 mod start;
 pub(crate) mod timing;

@@ -3,7 +3,7 @@
 use crate::machine::Snapshot;
 use crate::raft::peers::greeting::Greeter;
 use crate::raft::peers::{Peers, REMOVED_MESSAGE};
-use crate::raft::rejoin;
+use crate::raft::recovery::rejoin;
 use crate::runtime::beat;
 use crate::storage::raft_types::MemberAddress;
 use std::collections::BTreeMap;

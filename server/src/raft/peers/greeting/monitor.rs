@@ -2,7 +2,7 @@
 
 use crate::raft::Consensus;
 use crate::raft::peers::greeting::Responses;
-use crate::raft::rollback::RollbackDetector;
+use crate::raft::recovery::rollback::RollbackDetector;
 use crate::runtime::beat;
 use fairlead_proto::lock::MutexExt as _;
 use std::time::Duration;

@@ -33,7 +33,7 @@ const ROUNDS_PER_WARNING: u32 = 25;
 ///
 /// # Errors
 /// Fails if a storage write fails, or if the voters no longer match `--initial-cluster`.
-pub(super) async fn prepare(
+pub(in crate::raft) async fn prepare(
     storage: &mut Storage,
     peers: &Arc<Peers>,
     config: &ConsensusConfig,
@@ -64,7 +64,7 @@ pub(super) async fn prepare(
 }
 
 /// Says how a member with an empty data directory returns to a cluster, whatever that has been through.
-pub(super) fn replacement_advice(name: &str) -> String {
+pub(in crate::raft) fn replacement_advice(name: &str) -> String {
     format!("run `fairlead member remove {name}` and start this server with --join and a new join token")
 }
 
@@ -130,7 +130,7 @@ async fn highest_vote(peers: &Arc<Peers>, member_count: usize) -> Option<Vote> {
 }
 
 /// Sends a `Recall` request to every other member and returns the successful responses.
-pub(super) async fn query_peers(peers: &Arc<Peers>) -> Vec<(u64, RecallResponse)> {
+pub(in crate::raft) async fn query_peers(peers: &Arc<Peers>) -> Vec<(u64, RecallResponse)> {
     let query = |id: u64| {
         let peers = peers.clone();
         async move {
@@ -148,7 +148,7 @@ pub(super) async fn query_peers(peers: &Arc<Peers>) -> Vec<(u64, RecallResponse)
 
 impl Consensus {
     /// Waits until this member holds everything that was committed when it returned, then lets it vote again.
-    pub(super) async fn finish_rejoin(self, marker: RejoinMarker) {
+    pub(in crate::raft) async fn finish_rejoin(self, marker: RejoinMarker) {
         tracing::warn!(
             "this member lost some or all of its data; it will not vote until it has caught up with its peers"
         );

@@ -28,7 +28,7 @@ const ALARM_DURATION: Duration = Duration::from_secs(3_600);
 /// Maintains this member's data version, and compares it with what the other members remember.
 ///
 /// It keeps the database open, so only a task that ends on shutdown may own it.
-pub(super) struct RollbackDetector {
+pub(in crate::raft) struct RollbackDetector {
     name: String,
     greeter: Arc<Greeter>,
     store: DataVersionStore,
@@ -57,7 +57,11 @@ impl RollbackDetector {
     ///
     /// # Errors
     /// Fails if a storage write fails, or if another process is running as this member.
-    pub(super) async fn start(name: &str, greeter: Arc<Greeter>, storage: &mut Storage) -> Result<Self, StartError> {
+    pub(in crate::raft) async fn start(
+        name: &str,
+        greeter: Arc<Greeter>,
+        storage: &mut Storage,
+    ) -> Result<Self, StartError> {
         let stored = storage.data_versions.clone();
         let mut detector = Self {
             name: name.to_owned(),
@@ -101,7 +105,7 @@ impl RollbackDetector {
     ///
     /// # Errors
     /// Fails if a storage write fails.
-    pub(super) async fn check(&mut self, consensus: &Consensus, responses: &Responses) -> io::Result<()> {
+    pub(in crate::raft) async fn check(&mut self, consensus: &Consensus, responses: &Responses) -> io::Result<()> {
         if self.detect(responses) && !consensus.inner.rejoining.swap(true, Ordering::AcqRel) {
             consensus.update_election_eligibility();
             self.marker.set().await?;
@@ -162,7 +166,7 @@ impl RollbackDetector {
     }
 
     /// Writes the versions if they have changed. With `raise`, this member's is raised first.
-    pub(super) async fn save(&mut self, raise: bool) -> io::Result<()> {
+    pub(in crate::raft) async fn save(&mut self, raise: bool) -> io::Result<()> {
         let mut versions = self.greeter.versions().clone();
         if raise {
             versions.own = versions.own.max(self.reported).saturating_add(1);
