@@ -16,8 +16,6 @@ pub mod diagnostics;
 mod dns;
 mod error;
 mod failover;
-#[path = "../../proto/failover_timers.rs"]
-mod failover_timers;
 pub mod host;
 #[doc(hidden)]
 pub mod internal;
@@ -31,6 +29,8 @@ mod run;
 mod runtime;
 mod services;
 pub mod sync;
+
+use fairlead_proto::internal::failover_timers;
 
 pub use config::{Config, DnsListen, DnsOptions, Mode, RunOptions, Security};
 pub use dns::saved_members;

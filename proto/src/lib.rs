@@ -19,6 +19,7 @@ pub mod half_open;
 pub mod hangs;
 #[cfg(feature = "rpc")]
 pub mod host_check;
+pub mod internal;
 pub mod json;
 pub mod lock;
 pub mod manifest;
@@ -48,15 +49,6 @@ pub use crate::compat::*;
 #[allow(missing_docs, clippy::all, clippy::pedantic)]
 pub mod v1 {
     include!(concat!(env!("OUT_DIR"), "/fairlead.v1.rs"));
-}
-
-/// Messages that the servers of one cluster exchange and store (`fairlead.internal.v1`).
-pub mod internal {
-    /// Version 1 of the internal protocol.
-    #[allow(missing_docs, clippy::all, clippy::pedantic)]
-    pub mod v1 {
-        include!(concat!(env!("OUT_DIR"), "/fairlead.internal.v1.rs"));
-    }
 }
 
 /// Maximum size in bytes of a gRPC message between cluster components, in either direction. Client requests have a

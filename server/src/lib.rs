@@ -11,8 +11,6 @@ pub mod config;
 pub mod controller;
 pub mod dns;
 mod error;
-#[path = "../../proto/failover_timers.rs"]
-mod failover_timers;
 pub mod http;
 #[doc(hidden)]
 pub mod internal;
@@ -27,6 +25,8 @@ pub mod runtime;
 pub mod storage;
 pub mod sync;
 pub mod transport;
+
+use fairlead_proto::internal::failover_timers;
 
 pub use config::{Config, RunOptions, TlsConfig};
 pub use error::ServerError;

@@ -36,9 +36,11 @@ def is_hidden(item: Json) -> bool:
     return {"other": "#[doc(hidden)]"} in item["attrs"]
 
 
-def is_internal(item: Json) -> bool:
-    """Returns whether an item is a module that only the workspace's own crates may use."""
-    return kind_of(item) == "module" and item["name"] == "internal" and is_hidden(item)
+def is_internal(item: Json, path: str) -> bool:
+    """Returns whether the item at `path` is a module that only the workspace's own crates may use."""
+    # `fairlead_proto::internal` is released, so it hides its modules one by one.
+    is_in_internal = "internal" in path.split("::")
+    return kind_of(item) == "module" and is_in_internal and is_hidden(item)
 
 
 def is_generated(item: Json) -> bool:
@@ -92,7 +94,7 @@ class Api:
 
     def _add(self, item_id: ItemId, path: str, hidden: bool) -> None:
         item = self.item(*item_id)
-        if is_internal(item) and not self._with_internal:
+        if is_internal(item, path) and not self._with_internal:
             return
         hidden = hidden or is_hidden(item)
         export = self.exports.setdefault(item_id, Export(item_id[0], item))

@@ -160,7 +160,9 @@ fn import_graph(src: &str, sources: &[Source]) -> Graph {
     for (module, code) in files.iter().filter(|(module, _)| *module != "compat") {
         let mut imports: BTreeSet<String> = names_after_crate(code).into_iter().map(owner).collect();
         if *module == ROOT {
-            let own_code: String = code.split(';').filter(|statement| !statement.contains("pub use ")).collect();
+            // A path into another crate can contain the name of one of this crate's modules, such as `internal`.
+            let is_own = |statement: &&str| !statement.contains("pub use ") && !statement.contains("use fairlead_");
+            let own_code: String = code.split(';').filter(is_own).collect();
             let called = modules.iter().filter(|name| has_word(&own_code, &format!("{name}::")));
             imports.extend(called.map(|name| (*name).to_owned()));
             // The root can also use the types that it re-exports.

@@ -3,19 +3,19 @@
 //! A timer belongs here if changing it alone could break another module. One that only sets a cost or a rate stays
 //! beside its code. The inequalities at the end are checked at compile time.
 //!
-//! The server and the agent each include this file as a private module, so that the timers are not part of a released
-//! API. Servers and agents of different releases run together, so an inequality between the two must also hold with the
+//! Servers and agents of different releases run together, so an inequality between the two must also hold with the
 //! other side's released value.
-#![allow(dead_code, reason = "each program uses only its own timers")]
+//!
+//! Only Fairlead's own crates need this module. It is not offered to other programs, and can change in any release.
 
 use std::time::Duration;
 
 /// An agent that keeps waiting for a CPU makes its routine intervals, and its timeouts for servers, this many times
 /// as long.
-pub(crate) const OVERLOAD_FACTOR: u32 = 4;
+pub const OVERLOAD_FACTOR: u32 = 4;
 
 /// How a node pings other hosts, and when they count as silent or dead.
-pub(crate) mod hosts {
+pub mod hosts {
     use super::Duration;
 
     /// The shortest interval between probes to a host that responds. It is also how long a reply may take before it is
@@ -42,7 +42,7 @@ pub(crate) mod hosts {
 }
 
 /// When a successor takes an address from its holder.
-pub(crate) mod takeover {
+pub mod takeover {
     use super::Duration;
 
     /// The first successor starts to take over when the holder's host is silent. Each further one waits this much longer,
@@ -64,7 +64,7 @@ pub(crate) mod takeover {
 }
 
 /// How long an address stays in each state of its ownership.
-pub(crate) mod ownership {
+pub mod ownership {
     use super::Duration;
 
     /// Wait after each of the three probes of a first use. They take 1 s, where those of RFC 5227 would take 4 to 7 s.
@@ -96,7 +96,7 @@ pub(crate) mod ownership {
 }
 
 /// How an agent tells the servers of a silent host.
-pub(crate) mod host_monitor {
+pub mod host_monitor {
     use super::Duration;
 
     /// How long a suspicion is repeated, because it is lost while the servers have no leader.
@@ -110,7 +110,7 @@ pub(crate) mod host_monitor {
 }
 
 /// When an agent ejects an endpoint that does not answer.
-pub(crate) mod ejection {
+pub mod ejection {
     use super::Duration;
 
     /// How long the kernel remembers an endpoint that leaves a SYN unanswered.
@@ -134,7 +134,7 @@ pub(crate) mod ejection {
 }
 
 /// When a path probe counts as failed, and for how long.
-pub(crate) mod path {
+pub mod path {
     use super::Duration;
 
     /// The interval between rounds. Each lane sends one probe per round, so this sets what the probes cost while all
@@ -157,7 +157,7 @@ pub(crate) mod path {
 }
 
 /// The agent's end of its stream to a server.
-pub(crate) mod agent_stream {
+pub mod agent_stream {
     use super::Duration;
 
     /// Time limit for connecting to a server.
@@ -177,7 +177,7 @@ pub(crate) mod agent_stream {
 }
 
 /// The server's end of that stream.
-pub(crate) mod server_stream {
+pub mod server_stream {
     use super::Duration;
 
     /// Interval at which the rate limit allows one more suspicion.
@@ -190,7 +190,7 @@ pub(crate) mod server_stream {
 }
 
 /// The failure detector on the leader.
-pub(crate) mod leader {
+pub mod leader {
     use super::Duration;
 
     /// How often leases are evaluated, besides after each suspicion and check.
