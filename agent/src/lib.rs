@@ -22,14 +22,13 @@ pub mod internal;
 pub mod kernel;
 mod load_balancer;
 mod packet;
-#[path = "../packet_path.rs"]
-mod packet_path;
 mod pods;
 mod run;
 mod runtime;
 mod services;
 pub mod sync;
 
+use fairlead_agent_plan::internal::packet_path;
 use fairlead_proto::internal::failover_timers;
 
 pub use config::{Config, DnsListen, DnsOptions, Mode, RunOptions, Security};

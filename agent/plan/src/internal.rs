@@ -4,3 +4,8 @@ pub use crate::eligibility::{Scope, chosen_endpoints};
 pub use crate::endpoint_state::{Disguise, EndpointState, Rank};
 pub use crate::patience::Patience;
 pub use crate::retry::{FrontendPatience, unusual_patience};
+
+/// The priorities of all base chains, and the marks and header values of all rules.
+pub mod packet_path {
+    pub use crate::packet_path::{headers, marks, stages};
+}

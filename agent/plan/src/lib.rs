@@ -25,7 +25,6 @@ pub mod internal;
 pub mod iptables;
 pub mod ipvs;
 pub mod nftables;
-#[path = "../../packet_path.rs"]
 mod packet_path;
 mod patience;
 pub mod plane;
