@@ -39,13 +39,15 @@ export FAIRLEAD_MEMBER_CACHE := off
 	tarball dist docs manual build-tests test-api test-package test-arm64 bench bench-programs bench-control-plane bench-kubernetes bench-growth bench-store bench-dataplane bench-dns \
 	bench-failover record-failover bench-pods bench-ui jepsen jepsen-smoke lint lint-rust lint-other rocksdb clean
 
-help: ## list the targets
-	@awk -F ':.*## ' '/^[a-z-]+:.*## / {printf "make %-20s %s\n", $$1, $$2}' Makefile
+##@ Start here
 
 demo: ## run a demo with three servers, three nodes, an nginx Service, a LoadBalancer address and failovers (needs root)
 	@$(PREPARE) build run demo $(if $(filter ipvs,$(MODE)),vm) $(filter kubectl,$(CLIENT))
 	@$(BUILD) $(if $(filter ipvs,$(MODE)),dev,demo)
 	@deploy/demo/demo.sh $(TARGET)/debug/fairlead
+
+check: lint ## run the format check, linters and unit tests (does not need root)
+	@$(STAGE) "unit tests" deploy/build/test.sh unit
 
 test: ## run all tests (needs root; FILTER='test(dns)' selects tests; SHORT=1 skips the slowest, SKIP_UNIT=1 those that `make check` runs)
 	@$(PREPARE) build run vm test
@@ -56,13 +58,20 @@ test: ## run all tests (needs root; FILTER='test(dns)' selects tests; SHORT=1 sk
 	@deploy/build/conda.sh grpcurl > /dev/null || echo "make: grpcurl is not available, so the tests that use it will fail" >&2
 	@deploy/build/test.sh $(if $(SKIP_UNIT),integration,all)
 
+build: ## build the release binary, target/release/fairlead
+	@$(PREPARE) build
+	@$(BUILD) release
+
+docs: ## render the manual in target/manual and the Rust API in target/doc; warnings and broken links are errors
+	@$(PREPARE) build
+	@deploy/build/docs.sh
+
+##@ More tests
+
 # Includes the examples, so that CI lints them.
 build-tests:
 	@$(PREPARE) build
 	@RUSTC_WRAPPER=$${RUSTC_WRAPPER-$(CURDIR)/deploy/build/rustc-wrapper.sh} $(BUILD) dev --tests --examples
-
-check: lint ## run the format check, linters and unit tests (does not need root)
-	@$(STAGE) "unit tests" deploy/build/test.sh unit
 
 test-all: ## run every test and scenario, continue where the last run stopped, and print one table (needs root and hours; ONLY='hosts/*')
 	@$(PREPARE) build
@@ -104,9 +113,29 @@ fuzz: ## fuzz every parser of external input for SECONDS=60 each (server/tests/f
 	@deploy/build/rocksdb.sh
 	@deploy/build/fuzz.sh $(or $(SECONDS),60)
 
-build: ## build the release binary, target/release/fairlead
+test-api: ## compare the Rust API with the releases' by cargo-semver-checks, and find needless exports
 	@$(PREPARE) build
-	@$(BUILD) release
+	@deploy/build/api.sh check
+
+test-package: ## test the .deb, the .rpm and install.sh in a Debian container, and the OCI image (needs root; PROFILE=dev builds faster)
+	@$(PREPARE) build run units deb dist package
+	@deploy/test/units.sh
+	$(PORTABLE) cargo build --profile $(PROFILE) --locked --package fairlead
+	@deploy/test/package.sh $(PROGRAM)
+
+test-arm64: ## install the arm64 package on an emulated machine, and send requests through a Service (needs root)
+	@$(PREPARE) build deb dist qemu
+	@ARCH=aarch64 $(BUILD) release
+	@deploy/test/package_arm64.sh $(TARGET)/aarch64-unknown-linux-gnu/release/fairlead
+
+jepsen: ## run the fault-injection scenarios and mutants (needs root; PROFILE=dev builds faster; FULL=1 takes hours)
+	@$(PREPARE) build run jepsen
+	@deploy/build/jepsen.sh $(PROFILE) $(if $(FULL),full,short)
+
+jepsen-smoke: ## run three fault-injection scenarios with a fixed seed and the dev build (needs root)
+	@$(MAKE) --no-print-directory test-core ONLY=jepsen/crash,jepsen/partition,jepsen/power
+
+##@ Packages
 
 deb: build ## build the Debian package in target/debian
 	@$(PREPARE) deb
@@ -122,28 +151,7 @@ dist: ## build the tarball, .deb, .rpm, OCI archive, SBOM and checksums in targe
 	@deploy/build/dist.sh $(TARGET)/dist \
 		$(foreach arch,$(ARCHES),$(if $(filter $(shell uname -m),$(arch)),$(FAIRLEAD),$(TARGET)/$(arch)-unknown-linux-gnu/release/fairlead))
 
-docs: ## render the manual in target/manual and the Rust API in target/doc; warnings and broken links are errors
-	@$(PREPARE) build
-	@deploy/build/docs.sh
-
-manual: ## render only the manual
-	@$(PREPARE) build
-	@deploy/build/docs.sh manual
-
-test-api: ## compare the Rust API with the releases' by cargo-semver-checks, and find needless exports
-	@$(PREPARE) build
-	@deploy/build/api.sh check
-
-test-package: ## test the .deb, the .rpm and install.sh in a Debian container, and the OCI image (needs root; PROFILE=dev builds faster)
-	@$(PREPARE) build run units deb dist package
-	@deploy/test/units.sh
-	$(PORTABLE) cargo build --profile $(PROFILE) --locked --package fairlead
-	@deploy/test/package.sh $(PROGRAM)
-
-test-arm64: ## install the arm64 package on an emulated machine, and send requests through a Service (needs root)
-	@$(PREPARE) build deb dist qemu
-	@ARCH=aarch64 $(BUILD) release
-	@deploy/test/package_arm64.sh $(TARGET)/aarch64-unknown-linux-gnu/release/fairlead
+##@ Benchmarks
 
 bench: bench-programs ## run bench-control-plane, DNS latency and bench-store (needs root; BASELINE=BINARY flags what is 10% worse)
 	@$(PREPARE) bench-dns
@@ -202,12 +210,7 @@ bench-ui: ## benchmark the first view and live updates of `fairlead ui` in headl
 	@$(BUILD) release
 	@$(MODULE) deploy.bench.ui $(FAIRLEAD) $(ARGS)
 
-jepsen: ## run the fault-injection scenarios and mutants (needs root; PROFILE=dev builds faster; FULL=1 takes hours)
-	@$(PREPARE) build run jepsen
-	@deploy/build/jepsen.sh $(PROFILE) $(if $(FULL),full,short)
-
-jepsen-smoke: ## run three fault-injection scenarios with a fixed seed and the dev build (needs root)
-	@$(MAKE) --no-print-directory test-core ONLY=jepsen/crash,jepsen/partition,jepsen/power
+##@ Other tools
 
 lint: ## run rustfmt, script linters, clippy, licence checks and ansible-lint (SHORT=1 does not check that crates build alone)
 	@$(PREPARE) build lint
@@ -230,9 +233,18 @@ lint-other:
 	@$(STAGE) ansible-lint deploy/build/ansible-lint.sh
 	@$(STAGE) "ansible settings" deploy/test/ansible_settings.sh
 
+manual: ## render only the manual
+	@$(PREPARE) build
+	@deploy/build/docs.sh manual
+
 rocksdb: ## build RocksDB from source, once per machine, and make this clone's cargo link it
 	@$(PREPARE) build
 	@FAIRLEAD_ROCKSDB=source deploy/build/rocksdb.sh
 
 clean: ## remove build output, but keep the cache that holds RocksDB
 	cargo clean
+
+# A line that starts with `##@` is the heading of the targets below it.
+help: ## list the targets
+	@awk -F ':.*## ' '/^##@ / {printf "%s%s:\n", gap, substr($$0, 5); gap = "\n"} \
+		/^[a-z0-9-]+:.*## / {printf "  make %-20s %s\n", $$1, $$2}' Makefile

@@ -6,6 +6,7 @@ mod documents;
 mod endpoint_flags;
 mod help_examples;
 mod install;
+mod makefile;
 mod mistakes;
 mod setup;
 mod sources;
