@@ -1,7 +1,10 @@
 //! Fairlead's API definitions and the pure model shared by servers, agents and the CLI.
 //!
-//! The crate is synchronous and free of IO, clocks and randomness, except for the modules behind the `rpc` feature,
-//! which are the only ones that use tonic. Deliberately injected bugs (the `mutants` feature), failpoints and network
+//! The model is synchronous and free of IO, clocks and randomness. The crate also holds what the programs share besides
+//! it: [`fs`] writes files, [`text`] reads its caller's input, and [`hangs`] reads the clock. The modules behind the `rpc`
+//! feature, such as TLS and task supervision, are the only ones that use the network, tokio or tonic.
+//!
+//! Deliberately injected bugs (the `mutants` feature) and failpoints act on the process and its host. They and network
 //! simulation are not available in release builds.
 
 pub mod build_info;
