@@ -98,7 +98,8 @@ build_packages() {
 
 # Leaves a host with nothing but the package. The settings shorten the waits for a backup and for a lost node's lease.
 reinstall() {
-  on "$1" 'dpkg --purge fairlead && rm -rf /var/lib/fairlead && ! nft list tables | grep fairlead && dpkg --install /root/current.deb
+  on "$1" 'dpkg --purge fairlead && rm -rf /var/lib/fairlead && nft list tables > /run/tables &&
+    ! grep fairlead /run/tables && rm /run/tables && dpkg --install /root/current.deb || exit
     echo FAIRLEAD_BACKUP_EVERY=10s > /etc/default/fairlead-server
     printf "FAIRLEAD_RENEW_SECONDS=2\nFAIRLEAD_GRACE_SECONDS=10\n" > /etc/default/fairlead-agent' > "$run/reinstall-$1.log" 2>&1 ||
     { cat "$run/reinstall-$1.log"; return 1; }

@@ -89,7 +89,8 @@ mishap_gone() {
   succeeds flh1 '! fairlead why flh3'
   said "fairlead delete host flh3"
   succeeds flh1 'fairlead delete host flh3'
-  succeeds flh1 'fairlead delete host flh3 && ! { fairlead member list; fairlead get hosts,pods -A -o wide; } | grep flh3'
+  succeeds flh1 'fairlead delete host flh3'
+  succeeds_without flh1 'fairlead member list && fairlead get hosts,pods -A -o wide' flh3
   boot_host flh3
   leaves flh3 --force
   succeeds flh1 'fairlead delete host flh3 --force'
@@ -101,7 +102,7 @@ mishap_gone() {
   succeeds flh1 'fairlead delete service lost'
   said "still exposed on flh2"
   succeeds flh2 "$(sed -n 's/^ *sudo //p' "$run/section.log")"
-  within 30 "its pod remains" on flh1 '! fairlead get pods --no-headers | grep ^lost | grep -qv Terminating'
+  within 30 "its pod remains" on flh1 "pods=\$(fairlead get pods --no-headers) && ! grep ^lost <<< \"\$pods\" | grep -qv Terminating"
   held "the warning has the command that removes the exposure"
 }
 
@@ -141,7 +142,7 @@ mishap_disk() {
   on flh3 "mkdir $state && mount -t tmpfs -o size=16k,mode=755 none $state"
   refuses flh3 "fairlead join --role server --skip-checks $server_token" "No space left" "as it was before"
   voters_are_on flh1 "flh1 flh2" || fail "the failed join changed the voters"
-  ! on flh1 fairlead member list | grep flh3 || fail "the failed join left a member"
+  succeeds_without flh1 'fairlead member list' flh3
   on flh3 "mount -o remount,size=1g $state"
   succeeds flh3 "fairlead join --role server --skip-checks $server_token"
   on flh3 "mkdir $state/server/nas && mount -t tmpfs none $state/server/nas && touch $state/server/nas/kept
@@ -197,7 +198,8 @@ mishap_trial() {
   on flh1 fairlead snapshot save - | on flh2 'cat > /tmp/backup'
   refuses flh2 'fairlead init --restore /tmp/backup' "still running on flh1" --trial
   succeeds flh2 'fairlead init --restore /tmp/backup --trial && fairlead get service web &&
-    grep site.example /etc/fairlead/server.toml && ! nft list tables | grep fairlead'
+    grep site.example /etc/fairlead/server.toml'
+  succeeds_without flh2 'nft list tables' fairlead
   ready_nodes_are flh1 flh1 || fail "the trial has joined the running cluster"
   succeeds flh2 'rm /tmp/backup'
   leaves flh2 --force

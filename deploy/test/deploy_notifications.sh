@@ -67,7 +67,7 @@ notifications_of_a_host() {
   within 90 "no message about flh2 arrives" has_effect flh1 'grep "X-Title: Fairlead problem: .*flh2" /srv/received'
   $hosts boot flh2
   within 90 "no message about its return arrives" has_effect flh1 'grep "X-Title: Fairlead resolved: .*flh2" /srv/received'
-  succeeds flh1 '! journalctl -u fairlead-server | grep example.com'
+  succeeds_without flh1 'journalctl -u fairlead-server' example.com
   held "its death and its return are reported, and the log has no URL"
 }
 

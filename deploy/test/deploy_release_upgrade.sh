@@ -38,7 +38,7 @@ install_current_tarball() {
 
 expect_leave_to_remove_everything() {
   succeeds "$1" 'fairlead leave --force'
-  succeeds "$1" '! find /etc /usr/bin /usr/lib -name "fairlead*" | grep .'
+  succeeds_without "$1" 'find /etc /usr/bin /usr/lib -name "fairlead*"' .
 }
 
 # The install script adds units that the released `init` has not recorded, and `leave` must remove them too.

@@ -74,6 +74,13 @@ said() { grep -q -- "$1" "$run/section.log" || { cat "$run/section.log"; fail "t
 
 succeeds() { on "$1" "$2" > "$run/section.log" 2>&1 || { cat "$run/section.log"; fail "\`$2\` fails on $1"; }; }
 
+# succeeds_without HOST COMMAND PATTERN: the command must succeed, and no line of its standard output may match.
+succeeds_without() {
+  local output
+  output=$(on "$1" "$2") || { echo "$output"; fail "\`$2\` fails on $1"; }
+  ! grep -- "$3" <<< "$output" || fail "the output of \`$2\` on $1 has: $3"
+}
+
 # refuses HOST COMMAND TEXT…: the command must fail with each TEXT and leave the host as it was.
 refuses() {
   local text
@@ -230,7 +237,7 @@ phase_refusals() {
   on flh1 'fairlead expose port 8080 --name plain --remove' > /dev/null
   succeeds flh3 'fairlead leave'
   is_unchanged flh3 || fail "flh3 is not as it was before"
-  ! on flh1 'fairlead get pods -o name | grep flh3' || fail "the pods of a node that left stay"
+  succeeds_without flh1 'fairlead get pods -o name' flh3
   held "it joins with a token without addresses, exposes a port, drains itself and leaves"
 }
 
@@ -295,7 +302,8 @@ phase_adoption() {
   said "lose its quorum.*flh3"
   on flh3 systemctl start fairlead-server
   within 20 "flh3 does not return" on flh2 "fairlead leave --dry-run > /dev/null 2>&1"
-  succeeds flh2 'fairlead leave && ! firewall-cmd --permanent --list-rich-rules | grep .'
+  succeeds flh2 'fairlead leave'
+  succeeds_without flh2 'firewall-cmd --permanent --list-rich-rules' .
   # firewalld keeps its own copy of a zone that was ever changed.
   on flh2 'rm /etc/firewalld/zones/public.xml*'
   is_unchanged flh2 || fail "flh2 and its firewall are not as they were before"
@@ -333,7 +341,11 @@ phase_pod_network() {
   within 60 "flh2 has no routes after a reboot" on flh2 'ip route get 10.200.2.9 | grep -q fairlead-vxlan'
   succeeds flh3 'fairlead leave'
   is_unchanged flh3 || fail "flh3 is not as it was before"
-  succeeds flh1 '! fairlead network status | grep flh3'
+  succeeds_without flh1 'fairlead network status' flh3
+  # A new node gets the lowest free range. Under its old name, the host would also get a range that it still held.
+  succeeds flh3 "fairlead join --name successor $node_token"
+  within 30 "the range of flh3 is not given out again" on flh1 'fairlead network status | grep -q "successor *10\.200\.2\.0/24 *ok"'
+  succeeds flh3 'fairlead leave'
   held "every node gets a range and passes the probes, and leave frees the range"
   step "the pod network with Ansible"
   inventory flh1 "flh1 flh2"

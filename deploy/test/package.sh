@@ -52,6 +52,11 @@ inside() { nsenter -t "$leader" -m -u -i -n -p -r -w -- env PATH=/usr/local/bin:
 outside() { ip netns exec $out "$@"; }
 # A shell line in the host.
 sh_in() { inside bash -c "$1"; }
+# sh_in_without LINE GREP_ARGUMENT…: the line must succeed, and grep must find nothing in its standard output.
+sh_in_without() {
+  local output
+  output=$(sh_in "$1") && ! grep "${@:2}" <<< "$output"
+}
 show() { inside systemctl show -p "$2" --value "$1"; }
 main_pid() { show "$1" MainPID; }
 answers() { [ "$(outside curl -sk --max-time 2 https://10.96.0.50/livez)" = ok ]; }
@@ -124,7 +129,7 @@ echo "package.sh: installed"
 expect "it installs" inside dpkg -i /root/old.deb
 refuse "the server is not enabled" inside systemctl --quiet is-enabled fairlead-server
 refuse "the agent is not enabled" inside systemctl --quiet is-enabled fairlead-agent
-refuse "nothing runs" sh_in 'systemctl is-active fairlead-server fairlead-agent | grep -qx active'
+expect "nothing runs" sh_in_without 'systemctl show -p ActiveState --value fairlead-server fairlead-agent' -x active
 expect "both users are there, without a shell" sh_in 'getent passwd fairlead fairlead-agent | grep -c nologin | grep -qx 2'
 expect "the manual is there" sh_in 'zcat /usr/share/man/man1/fairlead-server.1.gz | grep -q initial.*cluster'
 expect "bash completes" sh_in '. /usr/share/bash-completion/bash_completion; . /usr/share/bash-completion/completions/fairlead; complete -p fairlead'
@@ -180,15 +185,15 @@ done
 expect "iptables-legacy took the lock of all" sh_in '[ "$(stat -c %U:%G:%a /run/xtables.lock)" = root:fairlead-agent:640 ]'
 expect "auto: it starts" sh_in "sed -i '/^mode/d' /etc/fairlead/agent.toml; systemctl restart fairlead-agent"
 until_true "auto: nftables again" 60 sh_in "systemctl show -p StatusText --value fairlead-agent | grep -q '^nftables: serves revision [1-9].*connected'"
-until_true "and the other mode's rules are gone" 60 sh_in '! iptables-legacy-save | grep -q KUBE- && ! iptables-nft-save | grep -q KUBE-'
-refuse "nothing was refused to either by its unit" sh_in "journalctl -q -u fairlead-server -u fairlead-agent | grep -iE 'permi[st]|denied|read-only|EPERM|EACCES'"
+until_true "and the other mode's rules are gone" 60 sh_in_without 'iptables-legacy-save && iptables-nft-save' KUBE-
+expect "nothing was refused to either by its unit" sh_in_without 'journalctl -q -u fairlead-server -u fairlead-agent' -iE 'permi[st]|denied|read-only|EPERM|EACCES'
 
 echo "package.sh: the host's resolver"
 expect "an upgrade does not change it" sh_in 'dpkg -i /root/old.deb && cmp /root/resolv.conf /etc/resolv.conf && ! systemctl --quiet is-enabled fairlead-dns-standby'
 expect "dns install needs no flags" inside fairlead dns install
 expect "a short name resolves" sh_in 'getent ahostsv4 web | grep -q "^10.96.0.50 "'
 expect "the standby is enabled and runs as fairlead-agent" sh_in 'systemctl --quiet is-enabled fairlead-dns-standby && ps -o user:20= -p $(systemctl show -p MainPID --value fairlead-dns-standby) | grep -qx fairlead-agent'
-refuse "its sandbox denied it nothing" sh_in "journalctl -q -u fairlead-dns-standby | grep -iE 'permi[st]|denied|read-only|EPERM|EACCES'"
+expect "its sandbox denied it nothing" sh_in_without 'journalctl -q -u fairlead-dns-standby' -iE 'permi[st]|denied|read-only|EPERM|EACCES'
 sh_in 'cp /etc/resolv.conf /root/resolv.conf.installed'
 
 echo "package.sh: hung"
@@ -233,7 +238,7 @@ until_true "with rules in the kernel" 60 sh_in 'nft list table ip fairlead'
 expect "it is removed" inside dpkg -r fairlead
 expect "the host's resolver is restored" sh_in 'cmp /root/resolv.conf /etc/resolv.conf && ! ls /etc/fairlead/resolv.conf.* && ! ls /etc/systemd/system/*.wants/fairlead-dns-standby.service'
 refuse "nothing runs" sh_in 'pgrep -x fairlead'
-expect "no rule is left" sh_in '! nft list tables | grep fairlead'
+expect "no rule is left" sh_in_without 'nft list tables' fairlead
 expect "data, settings and users stay" sh_in 'ls /var/lib/fairlead/server/admin.yaml /etc/fairlead/server.toml && getent passwd fairlead fairlead-agent'
 refuse "an older package is refused on that data" inside dpkg -i /root/old.deb
 expect "it comes back" inside dpkg -i /root/new.deb
@@ -242,7 +247,7 @@ expect "it starts" inside systemctl start fairlead-server fairlead-agent
 until_true "what the cluster knew it knows" 60 admin get service web
 until_true "the service goes on" 60 answers
 refuse "cleanup leaves a running agent's rules" inside fairlead agent cleanup
-expect "stopped, its rules go" sh_in 'systemctl stop fairlead-agent && fairlead agent cleanup && ! nft list tables | grep fairlead'
+expect "stopped, its rules go" sh_in_without 'systemctl stop fairlead-agent && fairlead agent cleanup >&2 && nft list tables' fairlead
 
 echo "package.sh: purged"
 expect "the optional units are enabled" inside systemctl enable fairlead-podman.socket fairlead-address-hook.service

@@ -24,10 +24,10 @@ test_rpm() {
   expect "the optional units are enabled" inside systemctl enable fairlead-podman.socket fairlead-address-hook.service
   refuse "a unit has failed" inside systemd-run --wait --unit=fairlead-broken false
   expect "it is removed" inside rpm --erase fairlead
-  expect "no failed unit is left" sh_in '! systemctl list-units --failed | grep fairlead'
+  expect "no failed unit is left" sh_in_without 'systemctl list-units --failed' fairlead
   expect "the host's resolver is restored" inside cmp /root/resolv.conf /etc/resolv.conf
   refuse "nothing runs" inside pgrep -x fairlead
-  expect "no rule is left" sh_in '! nft list tables | grep fairlead'
+  expect "no rule is left" sh_in_without 'nft list tables' fairlead
   expect "no unit is enabled" sh_in '[ -z "$(find /etc/systemd/system -type l -name "fairlead*")" ]'
   expect "data and settings stay" inside ls /var/lib/fairlead/server/admin.yaml /etc/fairlead/server.toml.rpmsave
   refuse "an older package is refused on that data" inside "${install[@]}" /root/old.rpm
