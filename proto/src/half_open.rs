@@ -21,7 +21,7 @@ const MAX_POLL_INTERVAL: Duration = Duration::from_millis(16);
 
 /// The TTL or hop limit with which Fairlead sends its probes, so that nodes do not count them as clients' connections.
 /// Operating systems start at 64, 128 or 255, and no path is long enough to bring those near this value.
-pub const PROBE_HOP_LIMIT: u8 = 200;
+pub const PROBE_HOP_LIMIT: u8 = crate::internal::probes::HOP_LIMIT;
 
 /// The position of the flags in a TCP header, at which a TCP socket's filter begins to read.
 const FLAGS_OFFSET: u32 = 13;

@@ -178,8 +178,8 @@ pub mod marks {
 
 /// The header values by which nodes recognize each other's packets. They must not change between releases.
 pub mod headers {
-    /// The hop limit of every probe. Servers send probes too, so it is defined with the sockets that both programs use.
-    pub const PROBE_HOP_LIMIT: u8 = fairlead_proto::half_open::PROBE_HOP_LIMIT;
+    /// The hop limit of every probe. Servers send probes too, so it is defined in the crate that both use.
+    pub const PROBE_HOP_LIMIT: u8 = fairlead_proto::internal::probes::HOP_LIMIT;
     /// A hop limit is still recognized after this many routers.
     pub const MAX_HOPS: u8 = 16;
     /// The hop limit which says that the sender's policies have allowed the connection.
