@@ -7,13 +7,13 @@ use crate::services::traffic::TrafficHandle;
 use fairlead_proto::token::JoinToken;
 use ipnet::IpNet;
 use std::collections::BTreeMap;
-use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
-use std::str::FromStr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Notify;
+
+pub use crate::kernel::mode::{Mode, UnknownMode};
 
 /// Settings of an agent.
 #[derive(Clone, Debug)]
@@ -94,57 +94,6 @@ impl Default for Config {
             opened: None,
             standing: Arc::default(),
         }
-    }
-}
-
-/// A data plane.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Mode {
-    /// The first of nftables, IPVS and iptables that the host supports, or dry-run without `CAP_NET_ADMIN`.
-    Auto,
-    /// iptables.
-    Iptables,
-    /// IPVS virtual servers, with ipsets and a few iptables rules.
-    Ipvs,
-    /// Flat nftables maps in a dedicated table.
-    Nftables,
-    /// Renders rules without installing them.
-    DryRun,
-}
-
-impl Mode {
-    /// Every mode.
-    pub const ALL: [Self; 5] = [Self::Auto, Self::Iptables, Self::Ipvs, Self::Nftables, Self::DryRun];
-
-    /// Returns the name that `--mode` accepts.
-    #[must_use]
-    pub fn name(self) -> &'static str {
-        match self {
-            Self::Auto => "auto",
-            Self::Iptables => "iptables",
-            Self::Ipvs => "ipvs",
-            Self::Nftables => "nftables",
-            Self::DryRun => "dry-run",
-        }
-    }
-}
-
-impl fmt::Display for Mode {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.name())
-    }
-}
-
-/// The error for a string that names no [`Mode`].
-#[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("unknown mode {0:?}: choose auto, iptables, ipvs, nftables or dry-run")]
-pub struct UnknownMode(pub String);
-
-impl FromStr for Mode {
-    type Err = UnknownMode;
-
-    fn from_str(text: &str) -> Result<Self, UnknownMode> {
-        Self::ALL.into_iter().find(|mode| mode.name() == text).ok_or_else(|| UnknownMode(text.to_owned()))
     }
 }
 

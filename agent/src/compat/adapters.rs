@@ -6,6 +6,7 @@ use crate::diagnostics::inspect::Inspect;
 use crate::kernel::KernelError;
 use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::{Ipvs, RouteSocket, in_namespace, sysctl};
+use crate::kernel::mode::Mode;
 use crate::pods::workload::container::{self, Container};
 use crate::pods::workload::desired::{self, DesiredPods, SourceStates, Workload};
 use crate::pods::workload::local::LocalWorkloads;
@@ -104,9 +105,14 @@ impl Ipvs {
     }
 }
 
+/// Returns the mode that a released context names. Any other name needs no special rules, like iptables mode.
+pub(super) fn parse_mode(name: &str) -> Mode {
+    name.parse().unwrap_or(Mode::Iptables)
+}
+
 impl SharedTable {
     /// Returns the table for a feature that is started without the others.
-    pub(super) fn standalone(mode: &str) -> Self {
+    pub(super) fn standalone(mode: Mode) -> Self {
         Self::new(mode, Inventory::default(), CounterTables::default())
     }
 }

@@ -19,14 +19,16 @@ pub mod announce {
     use tokio_util::sync::CancellationToken;
 
     pub fn start(context: Context, tasks: &mut Tasks, cancel: &CancellationToken) -> watch::Receiver<FailoverSupport> {
+        let mode = super::adapters::parse_mode(context.mode);
         let options = Options {
+            mode,
             conditions: Reporter::default(),
             client_failures: watch::Sender::default().subscribe(),
             failing_locally: watch::Sender::default().subscribe(),
             hook: watch::Sender::default().subscribe(),
             packets_per_second: DEFAULT_PACKETS_PER_SECOND,
             inventory: Inventory::default(),
-            shared_table: SharedTable::standalone(context.mode),
+            shared_table: SharedTable::standalone(mode),
         };
         start_with(context, options, tasks, cancel).0
     }
@@ -102,7 +104,8 @@ pub mod outlier {
         tasks: &mut fairlead_proto::tasks::Tasks,
         cancel: &tokio_util::sync::CancellationToken,
     ) {
-        let shared_table = crate::services::shared_table::SharedTable::standalone(context.mode);
+        let mode = super::adapters::parse_mode(context.mode);
+        let shared_table = crate::services::shared_table::SharedTable::standalone(mode);
         crate::services::outlier::start_with(context, shared_table, tasks, cancel);
     }
 }

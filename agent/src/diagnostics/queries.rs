@@ -6,6 +6,7 @@ use crate::diagnostics::connectivity;
 use crate::diagnostics::inspect::{Inspect, PacketTraces};
 use crate::diagnostics::resolution;
 use crate::host::firewall::reach::Reach;
+use crate::kernel::mode::Mode;
 use crate::plan::service::{Backend, PortPlan, Protocol, plan_ports};
 use crate::plan::trace::{Packet, PacketTrace, TraceOutcome};
 use crate::plan::{Family, NodeFacts};
@@ -77,9 +78,9 @@ impl DataplaneQueries {
         let (listener, namespace) = (self.shared.dns_address(), self.namespace.as_deref());
         std::thread::scope(|scope| {
             // Resolve while the kernel is read, because either can take most of the time that the server waits.
-            let request = query.resolve.as_ref().filter(|_| self.mode != "dry-run");
+            let request = query.resolve.as_ref().filter(|_| !self.is_dry_run());
             let lookups = request.map(|request| scope.spawn(move || resolution::resolve(request, listener, namespace)));
-            let request = query.outside_dns.as_ref().zip(listener).filter(|_| self.mode != "dry-run");
+            let request = query.outside_dns.as_ref().zip(listener).filter(|_| !self.is_dry_run());
             let outside = request.map(|(request, at)| scope.spawn(move || resolution::examine(request, at, namespace)));
             if let Err(error) = self.fill_answer(query, ejections, &mut answer) {
                 answer.error = error;
@@ -102,6 +103,11 @@ impl DataplaneQueries {
             Ok(exposure) => DataplaneAnswer { exposure: Some(exposure), ..answer },
             Err(error) => DataplaneAnswer { error, ..answer },
         }
+    }
+
+    /// This type is released, so it can hold only the name of its mode.
+    fn is_dry_run(&self) -> bool {
+        self.mode == Mode::DryRun.name()
     }
 
     fn facts(&self) -> NodeFacts {
@@ -143,7 +149,7 @@ impl DataplaneQueries {
     }
 
     fn test_connectivity(&self, request: &ReachQuery, ejections: &Ejections) -> Result<ReachAnswer, String> {
-        if self.mode == "dry-run" {
+        if self.is_dry_run() {
             return Err("cannot test connectivity in dry-run mode, which installs no rules".to_owned());
         }
         let facts = self.facts();

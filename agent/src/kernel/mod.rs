@@ -12,6 +12,7 @@ pub mod dry_run;
 pub mod ipvs_model;
 pub(crate) mod keeper;
 pub mod linux;
+pub(crate) mod mode;
 pub mod model;
 pub mod network;
 pub(crate) mod prefix_history;

@@ -1,7 +1,7 @@
 //! What the features have in common when they are started.
 
 use crate::cluster::view::shared::SharedView;
-use crate::config::{Config, RunOptions};
+use crate::config::{Config, Mode, RunOptions};
 use crate::host::Host;
 use crate::kernel::keeper::Inventory;
 use crate::plan::NodeFacts;
@@ -15,8 +15,8 @@ use tokio_util::sync::CancellationToken;
 pub(super) struct Context {
     pub config: Config,
     pub options: RunOptions,
-    /// The name of the data plane mode.
-    pub mode: &'static str,
+    /// The data plane in use, which is never [`Mode::Auto`].
+    pub mode: Mode,
     pub facts: NodeFacts,
     /// The network namespace to program, if it is not this process's.
     pub namespace: Option<PathBuf>,
@@ -32,6 +32,6 @@ pub(super) struct Context {
 impl Context {
     /// Returns whether the agent must leave the kernel alone.
     pub fn is_dry_run(&self) -> bool {
-        self.mode == "dry-run"
+        self.mode == Mode::DryRun
     }
 }

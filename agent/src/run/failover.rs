@@ -38,7 +38,7 @@ pub(super) async fn start(context: &Context, tasks: &mut Tasks) -> Failover {
     let context = traffic::Context { facts: facts.clone(), namespace: namespace.clone(), shared: shared.clone() };
     let counters = traffic::start(context, &options.traffic, tasks, cancel);
     failover.traffic = options.traffic.clone();
-    let shared_table = SharedTable::new(mode, inventory.clone(), counters);
+    let shared_table = SharedTable::new(*mode, inventory.clone(), counters);
 
     let context = patience::Context {
         facts: facts.clone(),
@@ -49,7 +49,7 @@ pub(super) async fn start(context: &Context, tasks: &mut Tasks) -> Failover {
     patience::start(context, tasks, cancel);
 
     let context = outlier::Context {
-        mode,
+        mode: mode.name(),
         namespace: namespace.clone(),
         shared: shared.clone(),
         link: failover.link.clone(),
@@ -59,7 +59,7 @@ pub(super) async fn start(context: &Context, tasks: &mut Tasks) -> Failover {
 
     let context = announce::Context {
         node_name: config.node_name.clone(),
-        mode,
+        mode: mode.name(),
         namespace: namespace.clone(),
         state_dir: config.state_dir.clone(),
         shared: shared.clone(),
@@ -68,6 +68,7 @@ pub(super) async fn start(context: &Context, tasks: &mut Tasks) -> Failover {
         export_table: options.export_table,
     };
     let announce_options = announce::Options {
+        mode: *mode,
         conditions: host.reporter(),
         client_failures: failover.ejections.client_failures(),
         failing_locally: failover.ejections.failing_locally(),

@@ -107,6 +107,7 @@ async fn start(config: Config, options: RunOptions, cancel: CancellationToken) -
     let startup = Startup {
         config,
         options,
+        mode,
         store,
         loaded,
         boot,

@@ -195,7 +195,7 @@ fn clean_nftables(namespace: Option<&Path>) -> Result<(), AgentError> {
 /// Waits until `mode` has installed its rules, then removes those of other modes and previous chain prefixes.
 /// Established connections are not disturbed. Returns only when cancelled.
 pub(crate) async fn clean_previous_modes(
-    mode: &'static str,
+    mode: Mode,
     namespace: Option<PathBuf>,
     names: ChainNames,
     prefix_history: PrefixHistory,
@@ -207,13 +207,13 @@ pub(crate) async fn clean_previous_modes(
         synced = first_sync => synced.is_ok(),
         () = cancel.cancelled() => false,
     };
-    if synced && mode != "dry-run" {
+    if synced && mode != Mode::DryRun {
         let netns = namespace.clone();
         let cleanup = run_blocking(move || clean_unused_rules(mode, netns.as_deref(), &names, prefix_history));
         if let Err(error) = cleanup.await {
             tracing::error!(%error, "failed to remove the rules of a previous mode");
         }
-        if mode != "ipvs" {
+        if mode != Mode::Ipvs {
             tokio::select! {
                 () = drain_ipvs(namespace) => {}
                 () = cancel.cancelled() => {}
@@ -227,15 +227,15 @@ pub(crate) async fn clean_previous_modes(
 /// Removes the nftables tables and iptables chains that `mode` does not use, and then forgets the previous chain
 /// prefixes. Blocks.
 fn clean_unused_rules(
-    mode: &str,
+    mode: Mode,
     namespace: Option<&Path>,
     names: &ChainNames,
     mut prefix_history: PrefixHistory,
 ) -> Result<(), AgentError> {
-    if mode != "nftables" {
+    if mode != Mode::Nftables {
         ignore_missing_program(clean_nftables(namespace))?;
     }
-    let current_chains = if mode == "iptables" { CurrentChains::Skip } else { CurrentChains::Remove };
+    let current_chains = if mode == Mode::Iptables { CurrentChains::Skip } else { CurrentChains::Remove };
     ignore_missing_program(clean_unused_chains(current_chains, namespace, names, &prefix_history.previous))?;
     DiskWorker::new("saving the chain prefixes in the state directory".into(), DISK_WAIT).run(move || {
         if let Err(error) = prefix_history.clear_previous() {

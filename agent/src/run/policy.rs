@@ -2,6 +2,7 @@
 
 use super::context::Context;
 use super::workloads::Discovery;
+use crate::config::Mode;
 use crate::pods::policy::{self, PolicyHandle};
 use crate::pods::workload::systemd::Bus;
 use fairlead_proto::tasks::Tasks;
@@ -15,7 +16,7 @@ pub(super) async fn start(context: &Context, discovery: &Discovery, tasks: &mut 
         network: host.controller.as_ref()?.subscribe_network(),
         facts: facts.clone(),
         progress: progress.clone(),
-        is_ipvs: *mode == "ipvs",
+        is_ipvs: *mode == Mode::Ipvs,
         reads_units: config.workloads.as_ref().is_some_and(|settings| settings.systemd != Bus::Off),
         namespace: namespace.clone(),
         state_dir: config.state_dir.clone(),

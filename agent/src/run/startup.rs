@@ -9,7 +9,7 @@ use super::{failover, modes, node_ips, pod_network, policy, workloads};
 use crate::cluster::view::after_boot::AfterBoot;
 use crate::cluster::view::shared::{ClusterFacts, SharedView};
 use crate::cluster::view::store::{SavedState, ViewStore};
-use crate::config::{Config, RunOptions};
+use crate::config::{Config, Mode, RunOptions};
 use crate::diagnostics::inspect::{Inspector, WithInventory};
 use crate::diagnostics::queries::DataplaneQueries;
 use crate::error::AgentError;
@@ -54,6 +54,8 @@ const READ_REQUEST_CAPACITY: usize = 4;
 pub(super) struct Startup {
     pub config: Config,
     pub options: RunOptions,
+    /// The data plane in use, which is never [`Mode::Auto`].
+    pub mode: Mode,
     pub store: ViewStore,
     /// What the last run saved in `store`.
     pub loaded: SavedState,
@@ -87,9 +89,10 @@ impl Startup {
         let node_ip = self.node_ip;
         let other_node_ip = watch::Sender::new(self.other_node_ip);
         let has_saved_rules = loaded.view.revision > 0;
-        let mode = kernel.mode();
+        let mode = self.mode;
         let prefix_history = record_chain_prefix(&config, &facts.names, mode);
-        tracing::info!(node = config.node_name, mode, %node_ip, revision = loaded.view.revision, "starting agent");
+        let revision = loaded.view.revision;
+        tracing::info!(node = config.node_name, mode = mode.name(), %node_ip, revision, "starting agent");
 
         // The view starts as the saved one, so the node works without a server.
         let after_boot = self.boot.is_view_older.then(|| AfterBoot::new(&loaded.view, &facts.node_name));
@@ -102,9 +105,9 @@ impl Startup {
 
         // The host comes first, because the features report their problems as its conditions.
         let host_options = host_options(&config, &options, mode, &inventory, other_node_ip.clone());
-        let reach = (mode != "dry-run").then(|| Reach::new(host_options.clone()));
+        let reach = (mode != Mode::DryRun).then(|| Reach::new(host_options.clone()));
         let host = match mode {
-            "dry-run" => Host::unmanaged(node_ip),
+            Mode::DryRun => Host::unmanaged(node_ip),
             _ => Host::start(host_options, &config.servers, node_ip, &mut tasks, &cancel).await?,
         };
         let context = Context { config, options, mode, facts, namespace, shared, progress, inventory, host, cancel };
@@ -176,7 +179,7 @@ impl Startup {
         if let Some(opened) = config.opened.clone() {
             tokio::spawn(report_start(opened, has_saved_rules.then(|| progress.clone())));
         }
-        if mode != "dry-run" {
+        if mode != Mode::DryRun {
             tasks.spawn_infallible("stray tables", keep_strays_out(namespace.clone(), inventory, cancel.clone()));
         }
         let switch = modes::clean_previous_modes(mode, namespace, facts.names, prefix_history, progress, cancel);
@@ -194,7 +197,7 @@ fn dataplane_queries<P: Plane>(context: &Context, reader: KernelReader<P>) -> Da
         namespace: context.namespace.clone(),
     };
     DataplaneQueries {
-        mode: context.mode,
+        mode: context.mode.name(),
         inspect: Box::new(inspect),
         drifts: Arc::default(),
         facts: context.facts.clone(),
@@ -231,9 +234,9 @@ async fn report_start(opened: Arc<Notify>, progress: Option<watch::Receiver<Prog
 }
 
 /// Adds the current chain prefix to those that earlier runs used, and returns them.
-fn record_chain_prefix(config: &Config, names: &ChainNames, mode: &str) -> PrefixHistory {
+fn record_chain_prefix(config: &Config, names: &ChainNames, mode: Mode) -> PrefixHistory {
     let prefix_history = PrefixHistory::read(&config.state_dir, names);
-    if mode != "dry-run"
+    if mode != Mode::DryRun
         && let Err(error) = prefix_history.save()
     {
         tracing::warn!(%error, "failed to record the chain prefix; these chains will be left behind if --chain-prefix changes");
@@ -252,10 +255,10 @@ fn advertised_address(listen_address: SocketAddr, node_ip: IpAddr) -> String {
 }
 
 /// Returns how the node introduces itself to the servers.
-fn build_greeting(config: &Config, mode: &str, node_ip: IpAddr, other_node_ip: Option<IpAddr>) -> Greeting {
+fn build_greeting(config: &Config, mode: Mode, node_ip: IpAddr, other_node_ip: Option<IpAddr>) -> Greeting {
     let hello = Hello {
         node_name: config.node_name.clone(),
-        mode: mode.to_owned(),
+        mode: mode.to_string(),
         version: env!("CARGO_PKG_VERSION").to_owned(),
         commit: fairlead_proto::build_info::commit().to_owned(),
         node_ips: std::iter::once(node_ip).chain(other_node_ip).map(|ip| ip.to_string()).collect(),
@@ -275,11 +278,11 @@ fn build_greeting(config: &Config, mode: &str, node_ip: IpAddr, other_node_ip: O
 fn host_options(
     config: &Config,
     options: &RunOptions,
-    mode: &str,
+    mode: Mode,
     inventory: &Inventory,
     other_node_ip: watch::Sender<Option<IpAddr>>,
 ) -> host::Options {
-    let is_ipvs = mode == "ipvs";
+    let is_ipvs = mode == Mode::Ipvs;
     let has_pod_ranges = !config.pod_cidrs.is_empty() || !config.cluster_cidrs.is_empty();
     host::Options {
         namespace: config.netns.clone(),

@@ -20,6 +20,7 @@ use crate::kernel::keeper::{self, Inventory};
 use crate::kernel::linux::{
     FollowUps, OpenConnection, in_namespace, list_open, reset_and_wait, reset_connections, spawn_in_namespace,
 };
+use crate::kernel::mode::Mode;
 use crate::plan::closing::{ClosedEndpoints, closed_endpoints_with};
 use crate::plan::flows::{Flow, FlowSelector, Frontend, ReplySource};
 use crate::plan::{Family, NodeFacts};
@@ -100,13 +101,13 @@ impl Target {
 
 /// Starts the task. Returns `None` in dry-run mode.
 pub(crate) fn start(
-    mode: &str,
+    mode: Mode,
     namespace: Option<PathBuf>,
     inventory: Inventory,
     tasks: &mut Tasks,
     cancel: &CancellationToken,
 ) -> Option<Resets> {
-    if mode == "dry-run" {
+    if mode == Mode::DryRun {
         return None;
     }
     // The last run may have prepared for a shutdown that did not come.

@@ -13,6 +13,7 @@ use crate::cluster::host_table::Verdicts;
 use crate::cluster::view::shared::Subscription;
 use crate::cluster::view::subscription::Interest;
 use crate::host::conditions::Reporter;
+use crate::kernel::mode::Mode;
 use crate::load_balancer::announce::assignments::Assignments;
 use crate::load_balancer::announce::errors::ErrorLog;
 use crate::load_balancer::announce::fallback::{Fallback, Need};
@@ -98,6 +99,7 @@ impl Clocks {
 /// Announces and exports this node's addresses. Its times are durations since [`EPOCH`].
 pub struct Announcer {
     context: Context,
+    mode: Mode,
     outputs: Outputs,
     /// When the loop last woke.
     woke_at: Clocks,
@@ -142,9 +144,9 @@ pub struct Announcer {
 
 impl Announcer {
     /// Creates an announcer that owns nothing.
-    pub fn new(context: Context, interfaces: Interfaces, packets_per_second: u32, outputs: Outputs) -> Self {
+    pub fn new(context: Context, options: &Options, interfaces: Interfaces, outputs: Outputs) -> Self {
         let table = context.shared.hosts().clone();
-        let responder = Responder::new(context.node_name.clone(), table, interfaces, packets_per_second);
+        let responder = Responder::new(context.node_name.clone(), table, interfaces, options.packets_per_second);
         reports::register_metrics();
         reports::publish_counts(&responder);
         Self {
@@ -152,6 +154,7 @@ impl Announcer {
             fallback: Fallback::load(&context.state_dir),
             view: context.shared.follow(Interest::Services),
             context,
+            mode: options.mode,
             outputs,
             woke_at: Clocks::read(),
             has_view: false,

@@ -45,6 +45,7 @@ use crate::host::conditions::Reporter;
 use crate::kernel::KernelError;
 use crate::kernel::keeper::Inventory;
 use crate::kernel::linux::{EventLoop, in_namespace};
+use crate::kernel::mode::Mode;
 use crate::services::outlier::ClientFailures;
 use crate::services::reconcile::status::Progress;
 use crate::services::shared_table::SharedTable;
@@ -95,6 +96,8 @@ const TEST_QUEUE_CAPACITY: usize = 256;
 
 /// The announcer's inputs besides the released [`Context`].
 pub(crate) struct Options {
+    /// The mode that [`Context::mode`] names.
+    pub(crate) mode: Mode,
     /// The node's conditions.
     pub(crate) conditions: Reporter,
     /// The Services whose clients fail on this node.
@@ -170,7 +173,7 @@ async fn run(
     // Only the announcer reacts to `cancel`, because it has a last change to make. Its end stops the other two.
     let maintain_filter =
         filter::maintain(filter, options.inventory.clone(), options.shared_table.clone(), CancellationToken::new());
-    let announcer = Announcer::new(context, interfaces.borrow().clone(), options.packets_per_second, outputs);
+    let announcer = Announcer::new(context, &options, interfaces.borrow().clone(), outputs);
     tokio::select! {
         () = announcer.run(options, updates, cancel) => {}
         () = links::follow(interfaces) => {}

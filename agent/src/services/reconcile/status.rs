@@ -5,6 +5,7 @@
 //!
 //! Invariant: a liveness check never makes the loop read or change the kernel.
 
+use crate::kernel::mode::Mode;
 use fairlead_proto::lock::MutexExt as _;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -104,9 +105,9 @@ impl AgentStatus {
     }
 
     /// Sets the data plane mode and the progress that the status line shows.
-    pub(crate) fn set_dataplane(&self, mode: &'static str, progress: watch::Receiver<Progress>) {
+    pub(crate) fn set_dataplane(&self, mode: Mode, progress: watch::Receiver<Progress>) {
         let mut inner = self.inner.locked();
-        inner.mode = mode;
+        inner.mode = mode.name();
         inner.progress = Some(progress);
     }
 
@@ -190,7 +191,7 @@ mod tests {
         let status = AgentStatus::default();
         assert_eq!(status.status_line(), "starting");
         let (progress_tx, progress) = watch::channel(Progress::default());
-        status.set_dataplane("nftables", progress);
+        status.set_dataplane(Mode::Nftables, progress);
         assert_eq!(status.status_line(), "nftables: no view yet; no server connection");
         status.set_server(Some("10.0.0.11:7400".into()));
         progress_tx.send_modify(|progress| progress.applied = 812);

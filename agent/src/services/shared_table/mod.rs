@@ -29,6 +29,7 @@ use crate::kernel::catalog::PROBES_TABLE;
 use crate::kernel::keeper::{self, Inventory, Table, TableKeeper};
 use crate::kernel::linux::NftSocket;
 use crate::kernel::linux::wire::{parse_address, parse_address_and_port};
+use crate::kernel::mode::Mode;
 use crate::plan::Family;
 use crate::plan::host::OUTLIER_TABLE;
 use crate::services::traffic::{CounterTables, Installation, Scope};
@@ -79,10 +80,10 @@ struct FamilyTable {
 }
 
 impl SharedTable {
-    pub(crate) fn new(mode: &str, inventory: Inventory, counters: CounterTables) -> Self {
+    pub(crate) fn new(mode: Mode, inventory: Inventory, counters: CounterTables) -> Self {
         Self {
-            is_ipvs: mode == "ipvs",
-            is_nftables: mode == "nftables",
+            is_ipvs: mode == Mode::Ipvs,
+            is_nftables: mode == Mode::Nftables,
             inventory,
             counters,
             retry_scopes: Arc::default(),

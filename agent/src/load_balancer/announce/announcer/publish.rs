@@ -3,6 +3,7 @@
 use super::Announcer;
 use crate::host::conditions::{ADDRESS_LINKS, ADDRESSES_STABLE};
 use crate::kernel::linux::{ANY_PORT, source_address};
+use crate::kernel::mode::Mode;
 use crate::load_balancer::announce::assignments::Ports;
 use crate::load_balancer::announce::conditions;
 use crate::load_balancer::announce::filter_rules::Inputs;
@@ -51,7 +52,7 @@ impl Announcer {
         // Filtering an address that the host itself has would close the host's own ports.
         let own = interfaces.addresses();
         let mut addresses = self.assignments.ports();
-        let is_ipvs = self.context.mode == "ipvs";
+        let is_ipvs = self.mode == Mode::Ipvs;
         if is_ipvs {
             // The data plane adds a local route as soon as the probing ends, and the ARP filter must be there first.
             // If another program has added such a route, the probes must get their answer.
