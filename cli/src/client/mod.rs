@@ -3,6 +3,7 @@
 //! Commands have no object logic of their own: they rely on the servers and on `fairlead_proto`. Results go to standard
 //! output and everything else to standard error.
 
+mod agent_mode;
 mod bearer;
 mod changes;
 mod columns;

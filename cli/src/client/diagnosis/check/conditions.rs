@@ -1,5 +1,6 @@
 //! Turns the host conditions that a node's agent reported into findings. Pure.
 
+use crate::client::agent_mode;
 use crate::client::diagnosis::check::topic;
 use crate::client::diagnosis::findings::Finding;
 use crate::client::plural::counted_as;
@@ -55,7 +56,8 @@ pub fn check_pod_network(nodes: &[NodeProgress]) -> Option<Finding> {
 /// Returns true if a live node that programs a kernel has reported no host conditions.
 pub fn is_unreported(node: &NodeProgress) -> bool {
     // The mode is empty while the agent is not connected, which is a finding of its own.
-    node.live && node.host_conditions.is_empty() && !matches!(node.mode.as_str(), "" | "dry-run")
+    let programs_kernel = !node.mode.is_empty() && !agent_mode::is_dry_run(&node.mode);
+    node.live && node.host_conditions.is_empty() && programs_kernel
 }
 
 /// Returns the finding for one condition of a node, with the agent's fix as its hint.

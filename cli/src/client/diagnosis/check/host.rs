@@ -4,6 +4,7 @@ mod resources;
 
 use crate::client::diagnosis::check::{Section, topic};
 use crate::client::diagnosis::findings::Finding;
+use fairlead_agent::Mode;
 use fairlead_agent::kernel::capabilities::has_capability;
 pub use resources::check_skew;
 use resources::{check_clock, check_disk, check_open_files};
@@ -198,10 +199,10 @@ fn check_privileges(host: &HostFacts) -> Vec<Finding> {
 }
 
 /// The kernel modules that each data plane needs.
-pub const MODULES: [(&str, &[&str]); 3] = [
-    ("nftables", &["nf_tables", "nf_conntrack", "nft_numgen", "nft_nat", "nft_masq", "nft_reject"]),
+pub const MODULES: [(Mode, &[&str]); 3] = [
+    (Mode::Nftables, &["nf_tables", "nf_conntrack", "nft_numgen", "nft_nat", "nft_masq", "nft_reject"]),
     (
-        "ipvs",
+        Mode::Ipvs,
         &[
             "ip_vs",
             "ip_vs_rr",
@@ -215,11 +216,11 @@ pub const MODULES: [(&str, &[&str]); 3] = [
             "dummy",
         ],
     ),
-    ("iptables", &["ip_tables", "nf_conntrack", "xt_statistic", "xt_recent", "xt_comment", "xt_connmark"]),
+    (Mode::Iptables, &["ip_tables", "nf_conntrack", "xt_statistic", "xt_recent", "xt_comment", "xt_connmark"]),
 ];
 
 fn check_data_planes(host: &HostFacts) -> Vec<Finding> {
-    let modes = [("nftables", &host.nftables), ("ipvs", &host.ipvs), ("iptables", &host.iptables)];
+    let modes = [(Mode::Nftables, &host.nftables), (Mode::Ipvs, &host.ipvs), (Mode::Iptables, &host.iptables)];
     let mut findings = Vec::new();
     for (mode, result) in modes {
         let Err(error) = result else {
@@ -228,10 +229,11 @@ fn check_data_planes(host: &HostFacts) -> Vec<Finding> {
             findings.push(Finding::ok(format!("mode {mode} is available{chosen}")));
             continue;
         };
-        let features = host.nft_features.iter().filter(|_| mode == "nftables");
+        let features = host.nft_features.iter().filter(|_| mode == Mode::Nftables);
         let unsupported =
             features.filter_map(|(feature, result)| result.as_ref().err().map(|error| format!("{feature}: {error}")));
-        let needed = MODULES.iter().find(|(name, _)| *name == mode).map(|(_, modules)| *modules).unwrap_or_default();
+        let needed =
+            MODULES.iter().find(|(listed, _)| *listed == mode).map(|(_, modules)| *modules).unwrap_or_default();
         let missing = needed.iter().filter(|module| host.modules.get(**module) == Some(&ModuleState::Missing));
         let details =
             unsupported.chain(missing.map(|module| format!("kernel module {module} is neither built in nor loadable")));

@@ -1,5 +1,6 @@
 //! Evaluates each node's agent, data plane and workloads into findings. Pure.
 
+use crate::client::agent_mode;
 use crate::client::diagnosis::check::outside_dns;
 use crate::client::diagnosis::check::resolution::{self, Expected};
 use crate::client::diagnosis::check::{Section, conditions, drains, topic};
@@ -143,7 +144,7 @@ fn check_progress(node: &NodeProgress, revision: u64, drift: Finding) -> Vec<Fin
     if !node.server.is_empty() {
         findings.push(Finding::ok(format!("connected to {}, mode {}", node.server, node.mode)));
     }
-    if node.mode == "dry-run" {
+    if agent_mode::is_dry_run(&node.mode) {
         findings.push(Finding::note("mode dry-run: rules are computed but not installed in the kernel"));
     }
     if !node.live {

@@ -3,6 +3,7 @@
 //! Invariant: a host that was never set up for cluster DNS is never a failure in itself, and neither is an unavailable
 //! listener that the host does not use.
 
+use crate::client::agent_mode;
 use crate::client::diagnosis::check::topic;
 use crate::client::diagnosis::findings::{Finding, Level};
 use fairlead_agent::plan::internal::EndpointState;
@@ -76,7 +77,7 @@ pub fn format_addresses<T: ToString>(addresses: impl ExactSizeIterator<Item = T>
 
 /// Returns the findings for one node's response. They do not name the node, and the hints of failures are commands.
 pub fn evaluate(expected: &Expected, response: &DataplaneAnswer) -> Vec<Finding> {
-    if response.mode == "dry-run" {
+    if agent_mode::is_dry_run(&response.mode) {
         return vec![Finding::note("name resolution was not examined: the agent runs in dry-run mode")];
     }
     let Some(answer) = &response.resolve else {

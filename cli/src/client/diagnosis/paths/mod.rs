@@ -10,6 +10,7 @@ mod gaps;
 #[cfg(test)]
 pub mod tests;
 
+use crate::client::agent_mode;
 use crate::client::diagnosis::check::topic;
 use crate::client::diagnosis::findings::Finding;
 use crate::client::plural::{counted, counted_as};
@@ -164,7 +165,7 @@ impl PathTests {
     fn absence(&self, node: &NodeProgress) -> Option<&str> {
         match self.responders.get(&node.name) {
             Some(None) => None,
-            _ if node.mode == "dry-run" => Some("mode dry-run installs no rules"),
+            _ if agent_mode::is_dry_run(&node.mode) => Some("mode dry-run installs no rules"),
             Some(Some(refusal)) => Some(refusal),
             None => Some("the agent did not respond"),
         }
@@ -282,7 +283,7 @@ impl PathTests {
 }
 
 fn carries_traffic(node: &NodeProgress) -> bool {
-    node.live && node.mode != "dry-run"
+    node.live && !agent_mode::is_dry_run(&node.mode)
 }
 
 /// Says which kinds of path passed. Returns `None` if none did.

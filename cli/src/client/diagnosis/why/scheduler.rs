@@ -1,7 +1,9 @@
 //! Finds the nodes whose data plane lacks the scheduler that a Service asks for. Pure.
 
 use super::hosts::format_node_names;
+use crate::client::agent_mode;
 use crate::client::diagnosis::findings::Finding;
+use fairlead_agent::Mode;
 use fairlead_proto::model::annotations::{SCHEDULER, Scheduler};
 use fairlead_proto::v1::{NodeProgress, Service};
 
@@ -10,22 +12,22 @@ pub(super) fn check_scheduler(service: &Service, nodes: &[NodeProgress]) -> Opti
     let name = service.metadata.as_ref()?.annotations.get(SCHEDULER)?;
     let scheduler = Scheduler::from_name(name)?;
     let ignoring: Vec<&NodeProgress> =
-        nodes.iter().filter(|node| node.live && ignores(&node.mode, scheduler)).collect();
+        nodes.iter().filter(|node| node.live && ignores(agent_mode::parse(&node.mode), scheduler)).collect();
     if ignoring.is_empty() {
         return None;
     }
-    let needed_mode = if ignores("nftables", scheduler) { "IPVS" } else { "IPVS or nftables" };
+    let needed_mode = if ignores(Some(Mode::Nftables), scheduler) { "IPVS" } else { "IPVS or nftables" };
     let node_names = format_node_names(&ignoring);
     Some(Finding::note(format!(
         "scheduler {name} needs {needed_mode} mode, so connections are balanced at random on {node_names}"
     )))
 }
 
-fn ignores(mode: &str, scheduler: Scheduler) -> bool {
+fn ignores(mode: Option<Mode>, scheduler: Scheduler) -> bool {
     match mode {
-        "iptables" => true,
-        "nftables" => scheduler != Scheduler::Maglev,
+        Some(Mode::Iptables) => true,
+        Some(Mode::Nftables) => scheduler != Scheduler::Maglev,
         // IPVS has every scheduler, a dry run balances nothing, and a disconnected agent's mode is unknown.
-        _ => false,
+        Some(Mode::Ipvs | Mode::DryRun | Mode::Auto) | None => false,
     }
 }

@@ -3,6 +3,7 @@
 use super::components::{MAX_TEXT_CHARS, PAGE_SIZE, card, format_date, key_values, node_link};
 use super::services::namespace_notice;
 use super::{Context, diagram, traffic};
+use crate::client::agent_mode;
 use crate::client::changes::abbreviate;
 use crate::client::diagnosis::findings::Level;
 use crate::client::diagnosis::why::ServiceFacts;
@@ -75,7 +76,7 @@ fn programmed(context: &Context<'_>, facts: &ServiceFacts) -> Markup {
         (Some(_), true) => (Level::Wrong, "Drifted"),
         (Some(_), false) => (Level::Wrong, "Behind"),
         (None, false) => (Level::Note, "Programming"),
-        (None, true) if node.mode == "dry-run" => (Level::Note, "Dry run"),
+        (None, true) if agent_mode::is_dry_run(&node.mode) => (Level::Note, "Dry run"),
         (None, true) => (Level::Ok, "Programmed"),
     };
     let mut nodes: Vec<_> = facts.nodes.iter().map(|node| (rate(node), node)).collect();
