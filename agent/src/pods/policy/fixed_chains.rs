@@ -3,7 +3,7 @@
 //!
 //! Egress and ingress have base chains of their own, so that `accept` ends only one of the two decisions.
 
-use super::denials::DenialSet;
+use super::denials::{DenialSet, direction_name};
 use super::render::INTERFACE_FLAG;
 use super::{lost_stamps, stamps};
 use crate::kernel::keeper::{Set, Table, TableChain, match_family};
@@ -17,34 +17,53 @@ use crate::services::traffic::denied;
 use fairlead_proto::model::pod_network::{VXLAN_PORT, WIREGUARD_PORT};
 use fairlead_proto::model::policy::Direction;
 use ipnet::IpNet;
+use std::fmt;
 
 /// A hook at which policies are enforced, with the stages of its two chains.
 struct Enforcement {
     hook: &'static str,
+    /// Whether the packets of containers pass it, and not only those of the host's own sockets.
+    sees_containers: bool,
     egress: Stage,
     ingress: Stage,
 }
 
 /// The hooks for arriving packets and for departing ones.
 const NAT_HOOKS: [Enforcement; 2] = [
-    Enforcement { hook: "prerouting", egress: stages::POLICY_EGRESS, ingress: stages::POLICY_INGRESS },
-    Enforcement { hook: "output", egress: stages::POLICY_EGRESS, ingress: stages::POLICY_INGRESS },
+    Enforcement {
+        hook: "prerouting",
+        sees_containers: true,
+        egress: stages::POLICY_EGRESS,
+        ingress: stages::POLICY_INGRESS,
+    },
+    Enforcement {
+        hook: "output",
+        sees_containers: false,
+        egress: stages::POLICY_EGRESS,
+        ingress: stages::POLICY_INGRESS,
+    },
 ];
 /// The same for IPVS, which selects the endpoint later.
 const IPVS_HOOKS: [Enforcement; 2] = [
     Enforcement {
         hook: "input",
+        sees_containers: true,
         egress: stages::POLICY_IPVS_ARRIVAL_EGRESS,
         ingress: stages::POLICY_IPVS_ARRIVAL_INGRESS,
     },
     Enforcement {
         hook: "postrouting",
+        sees_containers: true,
         egress: stages::POLICY_IPVS_DEPARTURE_EGRESS,
         ingress: stages::POLICY_IPVS_DEPARTURE_INGRESS,
     },
 ];
-const BRIDGE_HOOK: Enforcement =
-    Enforcement { hook: "forward", egress: stages::POLICY_BRIDGED_EGRESS, ingress: stages::POLICY_BRIDGED_INGRESS };
+const BRIDGE_HOOK: Enforcement = Enforcement {
+    hook: "forward",
+    sees_containers: true,
+    egress: stages::POLICY_BRIDGED_EGRESS,
+    ingress: stages::POLICY_BRIDGED_INGRESS,
+};
 
 pub(super) const POLICY_PROTOCOLS: &str = "{ tcp, udp, sctp }";
 pub(super) const PORT: &str = "meta l4proto . th dport";
@@ -57,6 +76,16 @@ pub(super) const IS_IN_ASSOCIATION: &str = "sctp vtag != 0";
 const WIREGUARD_DATA: u32 = 0x0400_0000;
 /// The port from which IPsec sends through NAT.
 const IPSEC_PORT: u16 = 4500;
+
+/// A family that is written as in a rule: `ip` or `ip6`.
+#[derive(Clone, Copy)]
+pub(super) struct NftFamily(pub Family);
+
+impl fmt::Display for NftFamily {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(family_name(self.0))
+    }
+}
 
 /// What the fixed chains depend on.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -76,9 +105,9 @@ pub(super) struct Layout {
 
 impl Enforcement {
     /// Returns the directions that need a base chain, with their stages.
-    fn directions(&self, has_egress: bool) -> impl Iterator<Item = (&'static str, Stage)> + use<> {
-        let egress = has_egress.then_some(("egress", self.egress));
-        egress.into_iter().chain([("ingress", self.ingress)])
+    fn directions(&self, has_egress: bool) -> impl Iterator<Item = (Direction, Stage)> + use<> {
+        let egress = has_egress.then_some((Direction::Egress, self.egress));
+        egress.into_iter().chain([(Direction::Ingress, self.ingress)])
     }
 }
 
@@ -87,15 +116,15 @@ pub(super) fn host_table(layout: &Layout) -> Table {
     let mut chains = Vec::new();
     let [arrival, departure] = if layout.is_ipvs { IPVS_HOOKS } else { NAT_HOOKS };
     for enforcement in [&arrival, &departure] {
-        let hook = enforcement.hook;
+        let Enforcement { hook, sees_containers, .. } = *enforcement;
         let sees_users = hook == departure.hook;
-        let sees_containers = hook != "output";
         let has_egress = (sees_users && layout.restricts_users) || (sees_containers && layout.restricts_addresses);
         for (direction, stage) in enforcement.directions(has_egress) {
             let is_open = match direction {
-                "egress" => IS_LATER_SEGMENT.to_owned(),
-                _ => format!("{IS_LATER_SEGMENT} ct state == established {}", is_unwatched()),
+                Direction::Egress => IS_LATER_SEGMENT.to_owned(),
+                Direction::Ingress => format!("{IS_LATER_SEGMENT} ct state == established {}", is_unwatched()),
             };
+            let direction = direction_name(direction);
             // An open TCP connection pays only for the first two rules, and half of its packets only for the cheaper one.
             let mut rules = vec![
                 "ct direction reply accept".to_owned(),
@@ -112,13 +141,13 @@ pub(super) fn host_table(layout: &Layout) -> Table {
         }
     }
     chains.extend(tracked_chains());
-    let check = [stamps::select_marked(), look_up_host_destination("ingress")].concat();
+    let check = [stamps::select_marked(), look_up_host_destination(Direction::Ingress)].concat();
     chains.push(TableChain::regular("check-ingress", check));
 
     // The tunnel's packet still belongs to the client's socket.
     let tunnel = format!("udp dport {VXLAN_PORT}-{WIREGUARD_PORT}");
     let mut egress = per_family(|ip| format!("{tunnel} {ip} daddr @peer-{ip}-networks accept"));
-    egress.extend(look_up_host_destination("egress"));
+    egress.extend(look_up_host_destination(Direction::Egress));
     // What remains on loopback belongs to no pod, like a pod's own localhost in Kubernetes.
     egress.extend(["ip daddr 127.0.0.0/8 accept", "ip6 daddr ::1 accept"].map(str::to_owned));
     // podman's resolver listens on the bridge's address.
@@ -167,24 +196,27 @@ fn tracked_chains() -> [TableChain; 2] {
 }
 
 /// `nft` needs the match of the protocol to know the type of conntrack's port.
-pub(super) fn original_port(ip: &str) -> String {
+pub(super) fn original_port(ip: NftFamily) -> String {
     format!("meta l4proto {POLICY_PROTOCOLS} ct original {ip} daddr . {ORIGINAL_PORT}")
 }
 
-fn look_up_destination(role: &str) -> Vec<String> {
+fn look_up_destination(direction: Direction) -> Vec<String> {
+    let role = direction_name(direction);
     let mut rules = per_family(|ip| format!("{ip} daddr vmap @{role}-{ip}-addresses"));
     rules.extend(per_family(|ip| format!("{ip} daddr . {PORT} vmap @{role}-{ip}-ports")));
     rules
 }
 
-fn look_up_host_destination(role: &str) -> Vec<String> {
-    let mut rules = look_up_destination(role);
+fn look_up_host_destination(direction: Direction) -> Vec<String> {
+    let role = direction_name(direction);
+    let mut rules = look_up_destination(direction);
     for family in Family::ALL {
-        let (is_family, ip) = (match_family(family), family_name(family));
+        let is_family = match_family(family);
+        let ip = NftFamily(family);
         for is_for_host in ["fib daddr type local", "meta pkttype != host meta pkttype != other meta iif != 0"] {
             rules.push(format!("{is_family} {is_for_host} {PORT} vmap @{role}-{ip}-host-ports"));
         }
-        if role == "ingress" {
+        if direction == Direction::Ingress {
             // A published port stays closed when it leads to a container that is not known yet.
             let is_unknown = format!("ct status dnat {ip} daddr != @local-{ip}-addresses");
             rules.push(format!("{is_unknown} {} vmap @{role}-{ip}-ports", original_port(ip)));
@@ -291,6 +323,7 @@ pub(super) fn bridge_table(layout: &Layout) -> Table {
     if !layout.bridged_families.is_empty() {
         let hook = BRIDGE_HOOK.hook;
         for (direction, stage) in BRIDGE_HOOK.directions(layout.restricts_addresses) {
+            let direction = direction_name(direction);
             let mut rules = vec![format!("{IS_LATER_SEGMENT} accept")];
             let check = |family: &Family| format!("meta protocol {} goto check-{direction}", family_name(*family));
             rules.extend(layout.bridged_families.iter().map(check));
@@ -298,12 +331,12 @@ pub(super) fn bridge_table(layout: &Layout) -> Table {
         }
         chains.push(TableChain::base("remember-flows", stages::POLICY_BRIDGED_FLOWS, hook, remember));
     }
-    chains.push(TableChain::regular("check-ingress", look_up_destination("ingress")));
+    chains.push(TableChain::regular("check-ingress", look_up_destination(Direction::Ingress)));
     // Traffic within a bridge involves neither another node nor a Service.
     for name in ["before-audit-ingress", "before-deny-ingress", denied::CHAIN, lost_stamps::CHAIN] {
         chains.push(TableChain::regular(name, Vec::new()));
     }
-    chains.extend(shared_chains(look_up_destination("egress"), exemptions));
+    chains.extend(shared_chains(look_up_destination(Direction::Egress), exemptions));
     Table { sets, chains }
 }
 
@@ -329,8 +362,8 @@ fn guard_chain(direction: Direction) -> TableChain {
 }
 
 /// Returns a rule for `ip` and one for `ip6`.
-pub(super) fn per_family(rule: impl Fn(&str) -> String) -> Vec<String> {
-    Family::ALL.map(|family| rule(family_name(family))).into()
+pub(super) fn per_family(rule: impl Fn(NftFamily) -> String) -> Vec<String> {
+    Family::ALL.map(|family| rule(NftFamily(family))).into()
 }
 
 /// Returns the tables of a node with every kind of policy.

@@ -6,7 +6,8 @@
 //! them. A node without rules cannot, so a stamp counts only from some nodes, and a probe carries no data.
 
 use super::fixed_chains::{
-    IS_IN_ASSOCIATION, IS_LATER_SEGMENT, Layout, POLICY_PROTOCOLS, PORT, is_unwatched, original_port, per_family,
+    IS_IN_ASSOCIATION, IS_LATER_SEGMENT, Layout, NftFamily, POLICY_PROTOCOLS, PORT, is_unwatched, original_port,
+    per_family,
 };
 use super::lost_stamps;
 use crate::kernel::keeper::{Set, Table, TableChain};
@@ -19,8 +20,11 @@ const USUAL_HOP_LIMIT: u8 = 64;
 /// The kinds of the TCP options for Fast Open, with which a SYN's data would reach the program.
 const FAST_OPEN_OPTIONS: [u8; 2] = [34, 254];
 
-fn hop_limit(ip: &str) -> &'static str {
-    if ip == "ip" { "ip ttl" } else { "ip6 hoplimit" }
+fn hop_limit(ip: NftFamily) -> &'static str {
+    match ip.0 {
+        Family::V4 => "ip ttl",
+        Family::V6 => "ip6 hoplimit",
+    }
 }
 
 /// Returns the values with which a packet can arrive that was sent with this hop limit.
@@ -28,15 +32,15 @@ fn on_arrival(sent: u8) -> String {
     format!("{}-{sent}", sent - MAX_HOPS)
 }
 
-fn is_probe(ip: &str) -> String {
+fn is_probe(ip: NftFamily) -> String {
     format!("{} {}", hop_limit(ip), on_arrival(PROBE_HOP_LIMIT))
 }
 
-fn connection(ip: &str) -> String {
+fn connection(ip: NftFamily) -> String {
     format!("{ip} saddr . tcp sport . {ip} daddr . tcp dport")
 }
 
-fn route(ip: &str) -> String {
+fn route(ip: NftFamily) -> String {
     format!("{ip} saddr . {ip} daddr . udp dport")
 }
 
@@ -91,7 +95,7 @@ fn marked(layout: &Layout) -> Vec<String> {
     }
     rules.extend(per_family(|ip| format!("{} {ip} saddr @peer-{ip}-networks return", is_probe(ip))));
     if layout.may_rewrite_headers {
-        let unmark = |ip: &str| format!("meta l4proto {POLICY_PROTOCOLS} {} set {USUAL_HOP_LIMIT}", hop_limit(ip));
+        let unmark = |ip: NftFamily| format!("meta l4proto {POLICY_PROTOCOLS} {} set {USUAL_HOP_LIMIT}", hop_limit(ip));
         rules.extend(per_family(unmark));
     }
     rules
