@@ -123,14 +123,19 @@ impl Enforcer {
         if let Some(nodes) = nodes {
             self.apply(Change::Nodes(nodes));
         }
-        self.set_lifted(self.is_lifted);
+        self.apply_mode();
         pods.into_iter().for_each(|id| self.refresh_pod(id));
     }
 
     /// Lifted rules drop nothing. They still stamp, or other nodes would shut this one's allowed clients out.
     pub fn set_lifted(&mut self, is_lifted: bool) {
         self.is_lifted = is_lifted;
-        let mode = if is_lifted { PolicyMode::Audit } else { self.mode };
+        self.apply_mode();
+    }
+
+    /// Gives the compilers the cluster's mode, or audit mode while the rules are lifted.
+    fn apply_mode(&mut self) {
+        let mode = if self.is_lifted { PolicyMode::Audit } else { self.mode };
         if mode != self.model().mode {
             self.apply(Change::Mode(mode));
         }
