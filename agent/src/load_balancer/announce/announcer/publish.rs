@@ -21,11 +21,11 @@ impl Announcer {
 
     /// Tells the servers, and through the responder the successors, what this node cannot serve.
     pub(super) fn publish_unserved(&mut self) {
-        let mut unserved = self.faults.unserved(&self.assignments, self.responder.interfaces());
+        let mut unserved = self.faults.unserved(&self.view.assignments, self.responder.interfaces());
         // The servers know which nodes lack an endpoint, so that is news only to the other nodes.
         let own = &self.context.node_name;
-        let as_backup = self.assignments.iter().filter(|it| it.assignment.backups.contains(own)).map(|it| it.ip);
-        let is_unready = |ip: &IpAddr| self.assignments.unready_nodes(*ip).contains(own, &self.verdicts);
+        let as_backup = self.view.assignments.iter().filter(|it| it.assignment.backups.contains(own)).map(|it| it.ip);
+        let is_unready = |ip: &IpAddr| self.view.assignments.unready_nodes(*ip).contains(own, &self.view.verdicts);
         unserved.addresses.extend(as_backup.filter(is_unready));
         self.responder.set_unserved(unserved.addresses);
         let services: Vec<String> = unserved.services.into_iter().take(MAX_SERVICES).collect();
@@ -35,7 +35,7 @@ impl Announcer {
     /// Tells the servers whether this host has an address hook. Most have none, which is news only if an address may
     /// need one.
     pub(super) fn publish_hook(&self) {
-        let matters = |has_hook: &bool| *has_hook || self.assignments.iter().any(|it| it.assignment.single_owner);
+        let matters = |has_hook: &bool| *has_hook || self.view.assignments.iter().any(|it| it.assignment.single_owner);
         let has_hook = self.has_hook.filter(matters);
         self.outputs.support.send_if_modified(|support| update(&mut support.address_hook, has_hook));
     }
@@ -51,12 +51,13 @@ impl Announcer {
         let interfaces = self.responder.interfaces();
         // Filtering an address that the host itself has would close the host's own ports.
         let own = interfaces.addresses();
-        let mut addresses = self.assignments.ports();
+        let mut addresses = self.view.assignments.ports();
         let is_ipvs = self.mode == Mode::Ipvs;
         if is_ipvs {
             // The data plane adds a local route as soon as the probing ends, and the ARP filter must be there first.
             // If another program has added such a route, the probes must get their answer.
             let new = self
+                .view
                 .assignments
                 .iter()
                 .filter(|it| it.assignment.probing && it.ip.is_ipv4() && !has_local_route(it.ip));
@@ -87,7 +88,7 @@ impl Announcer {
 
     /// Tells the operator about addresses whose network no node reaches.
     pub(super) fn publish_links(&self) {
-        let condition = conditions::links(&self.assignments, self.responder.interfaces(), &self.hosts);
+        let condition = conditions::links(&self.view.assignments, self.responder.interfaces(), &self.view.hosts);
         self.publish_condition(ADDRESS_LINKS, condition);
     }
 

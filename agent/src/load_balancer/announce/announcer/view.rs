@@ -2,27 +2,35 @@
 //!
 //! Invariant: an address is given up at once, but taken on only when its rules are in the kernel.
 
-use super::{Announcer, now};
-use crate::load_balancer::announce::assignments::Changes;
+use super::Announcer;
+use super::clock::now;
+use super::confirmations::ServerEvent;
+use super::view_sources::ViewEvent;
+use crate::cluster::host_table::Verdicts;
+use crate::load_balancer::announce::assignments::{Assignments, Changes};
 use crate::load_balancer::announce::last_resort::{follows_verdicts, replaces_dead_nodes};
 use crate::load_balancer::announce::role::Freshness;
 use crate::load_balancer::announce::signature::NodeId;
 use crate::load_balancer::announce::standby::{Hosts, Node};
 use fairlead_proto::v1::AddressAssignment;
 use fairlead_proto::view::NodeView;
-use futures::future::BoxFuture;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
-use tokio::sync::watch;
 
-/// Minimum time between two requests to confirm the view. Each costs the servers a linearizable read.
-const CONFIRM_INTERVAL: Duration = Duration::from_millis(200);
-/// After a stall, deltas that arrive within this time may have waited in a buffer.
-const STALE_PERIOD: Duration = Duration::from_secs(1);
-
-/// A request to confirm the view. It yields the time at which it was made, or `None` if no server confirms.
-pub(super) type Confirmation = BoxFuture<'static, Option<Duration>>;
+/// What the announcer knows of the cluster, and what follows from that for this node.
+#[derive(Default)]
+pub(super) struct ViewState {
+    /// Whether a view has been read. Until then, whatever an earlier run has left in the kernel stays.
+    pub is_known: bool,
+    pub assignments: Assignments,
+    pub hosts: Hosts,
+    pub verdicts: Verdicts,
+    /// The addresses that the view assigns to this node.
+    assigned: BTreeSet<IpAddr>,
+    /// The addresses that wait for their rules before the responder or the routes get them.
+    pub pending: BTreeMap<IpAddr, Pending>,
+}
 
 /// An address in which the view gives this node a role, but whose rules may not be in the kernel yet.
 #[derive(Clone, Copy)]
@@ -42,14 +50,23 @@ struct Reading {
 
 /// Assignments.
 impl Announcer {
-    /// Reads a change of the view. `connected` tells whether there is a stream to a server.
-    pub(super) fn view_changed(&mut self, connected: &watch::Receiver<bool>) {
+    pub(super) fn follow_view(&mut self, event: ViewEvent) {
+        match event {
+            ViewEvent::Changed => self.view_changed(),
+            // The loop activates the addresses on its next pass.
+            ViewEvent::Progressed => {}
+            ViewEvent::Verdicts(verdicts) => {
+                self.view.verdicts = verdicts;
+                self.follow_verdicts();
+            }
+        }
+    }
+
+    fn view_changed(&mut self) {
         // A stream that has ended or started meanwhile may have brought old news. `doubt_view` is about to follow.
-        let has_stream = *connected.borrow();
-        let has_stream_changed = connected.has_changed().unwrap_or(true);
-        let is_connected = has_stream && !has_stream_changed;
+        let is_connected = self.confirmations.has_steady_stream();
         let now = self.wake();
-        let has_just_resumed = self.resumed_at.is_some_and(|at| now < at + STALE_PERIOD);
+        let has_just_resumed = self.wakes.has_just_resumed(now);
         let freshness = if is_connected && !has_just_resumed { Freshness::Fresh } else { Freshness::MayBeStale };
         self.read_view(freshness);
     }
@@ -58,20 +75,20 @@ impl Announcer {
     pub(super) fn read_view(&mut self, freshness: Freshness) -> bool {
         let Some(Reading { revision, changes, hosts }) = self.take_changes() else { return false };
         if let Some(hosts) = hosts
-            && hosts != self.hosts
+            && hosts != self.view.hosts
         {
-            self.hosts = hosts.clone();
+            self.view.hosts = hosts.clone();
             self.responder.set_hosts(hosts);
             self.publish_links();
         }
         for ip in &changes.addresses {
             self.follow_assignment(*ip, Pending { revision, freshness });
         }
-        self.context.link.set_owns_addresses(!self.assigned.is_empty());
+        self.context.link.set_owns_addresses(!self.view.assigned.is_empty());
 
-        let is_first = !self.has_view;
+        let is_first = !self.view.is_known;
         if is_first {
-            self.has_view = true;
+            self.view.is_known = true;
             // The check removes what an earlier run has left, and this view does not call for.
             self.check_at = Some(now());
             // Otherwise the first filter would remove the handoffs that an earlier run has left.
@@ -86,7 +103,7 @@ impl Announcer {
             self.publish_hook();
             self.publish_links();
         }
-        if self.assignments.is_empty() {
+        if self.view.assignments.is_empty() {
             self.responder.forget_segments();
         }
         true
@@ -97,17 +114,17 @@ impl Announcer {
         let own = &self.context.node_name;
         // This takes the same lock, so it cannot be read below.
         let servers = self.context.shared.cluster().servers;
-        self.view.take(|view, touched| {
-            let changes = self.assignments.update(view, &touched);
+        self.view_sources.subscription.take(|view, touched| {
+            let changes = self.view.assignments.update(view, &touched);
             let hosts = if touched.all || touched.nodes { Some(other_hosts(view, own, &servers)) } else { None };
             Reading { revision: view.revision, changes, hosts }
         })
     }
 
     /// Takes or gives up the addresses for which this node stands in without servers, after a change of the verdicts.
-    pub(super) fn follow_verdicts(&mut self) {
+    fn follow_verdicts(&mut self) {
         let own = &self.context.node_name;
-        let succeeded = self.assignments.iter().filter(|it| it.assignment.successors.contains(own));
+        let succeeded = self.view.assignments.iter().filter(|it| it.assignment.successors.contains(own));
         let affected = succeeded.filter(|it| follows_verdicts(it.assignment));
         let addresses: Vec<IpAddr> = affected.map(|assigned| assigned.ip).collect();
         for ip in addresses {
@@ -121,8 +138,8 @@ impl Announcer {
     /// Returns the assignment of `ip` that this node acts on. That names it as the owner while it replaces dead nodes.
     fn acting_assignment(&self, ip: IpAddr) -> Option<AddressAssignment> {
         let own = &self.context.node_name;
-        let mut assignment = self.assignments.get(ip)?.clone();
-        if replaces_dead_nodes(own, &assignment, &self.assignments.unready_nodes(ip), &self.verdicts) {
+        let mut assignment = self.view.assignments.get(ip)?.clone();
+        if replaces_dead_nodes(own, &assignment, &self.view.assignments.unready_nodes(ip), &self.view.verdicts) {
             assignment.nodes = vec![own.clone()];
             assignment.successors.retain(|successor| successor != own);
         }
@@ -134,7 +151,7 @@ impl Announcer {
         let own = &self.context.node_name;
         let acting = self.acting_assignment(ip);
         let assignment = acting.as_ref();
-        self.responder.set_local_sessions(ip, self.assignments.has_local_sessions(ip));
+        self.responder.set_local_sessions(ip, self.view.assignments.has_local_sessions(ip));
         let is_assigned = assignment.is_some_and(|assignment| assignment.nodes.contains(own));
         let is_successor = assignment.is_some_and(|assignment| assignment.successors.contains(own));
         let is_routed = assignment.is_some_and(|assignment| assignment.routed);
@@ -149,32 +166,32 @@ impl Announcer {
         let needs_route = is_assigned && is_routed;
         if !needs_route {
             // A pending address may have a route from an earlier run.
-            let was_pending = self.pending.remove(&ip).is_some();
+            let was_pending = self.view.pending.remove(&ip).is_some();
             if was_pending || self.export.contains(ip) {
                 self.export.set(ip, false);
             }
         }
         if needs_rules {
-            self.pending.insert(ip, pending);
+            self.view.pending.insert(ip, pending);
             self.responder.prepare(ip, assignment);
         }
         if is_assigned {
-            self.assigned.insert(ip);
+            self.view.assigned.insert(ip);
         } else {
-            self.assigned.remove(&ip);
+            self.view.assigned.remove(&ip);
         }
     }
 
     /// Starts to announce, watch or export the addresses whose rules are in the kernel.
     pub(super) fn activate_programmed(&mut self) {
-        if self.pending.is_empty() {
+        if self.view.pending.is_empty() {
             return;
         }
         let applied = self.context.progress.borrow().applied;
         let now = now();
-        for (ip, pending) in std::mem::take(&mut self.pending) {
+        for (ip, pending) in std::mem::take(&mut self.view.pending) {
             if pending.revision > applied {
-                self.pending.insert(ip, pending);
+                self.view.pending.insert(ip, pending);
                 continue;
             }
             match self.acting_assignment(ip).as_ref() {
@@ -187,8 +204,17 @@ impl Announcer {
 
 /// Doubt and confirmation.
 impl Announcer {
+    pub(super) fn follow_server(&mut self, event: ServerEvent) {
+        match event {
+            ServerEvent::StreamChanged => self.doubt_view(),
+            ServerEvent::Confirmed { asked_at } => self.confirm(asked_at),
+            // The loop asks again if that is still needed.
+            ServerEvent::Unconfirmed => {}
+        }
+    }
+
     /// Called whenever the stream starts or ends, because an end and the next start may be seen as one change.
-    pub(super) fn doubt_view(&mut self) {
+    fn doubt_view(&mut self) {
         let now = now();
         self.doubt_pending();
         self.responder.modify_all(|ownership| ownership.disconnected(now));
@@ -196,26 +222,16 @@ impl Announcer {
 
     /// Marks the assignments that wait for their rules, because this node may have missed a later one.
     pub(super) fn doubt_pending(&mut self) {
-        for pending in self.pending.values_mut() {
+        for pending in self.view.pending.values_mut() {
             pending.freshness = Freshness::MayBeStale;
         }
     }
 
-    pub(super) fn ask_for_confirmation(&mut self) -> Confirmation {
-        let link = self.context.link.clone();
-        let asked_at = now();
-        self.confirm_after = asked_at + CONFIRM_INTERVAL;
-        Box::pin(async move {
-            let is_confirmed = link.confirm_view().await;
-            is_confirmed.then_some(asked_at)
-        })
-    }
-
     /// A server has confirmed that the view holds all changes up to `asked_at`.
-    pub(super) fn confirm(&mut self, asked_at: Duration) {
+    fn confirm(&mut self, asked_at: Duration) {
         let now = self.wake();
         // The answer to a request from before a stall may have waited in a buffer.
-        let has_stalled_since = self.resumed_at.is_some_and(|at| at > asked_at);
+        let has_stalled_since = self.wakes.has_stalled_since(asked_at);
         let freshness = if has_stalled_since { Freshness::MayBeStale } else { Freshness::Fresh };
         // The confirmed view may have taken addresses away, so it is read first.
         let has_view = self.read_view(freshness);
