@@ -1,14 +1,18 @@
 //! The node conditions that describe the host, and the report that carries them to the servers.
 
+pub(crate) mod types;
+
 use crate::host::overlap::Overlap;
 use crate::plan::Family;
-use fairlead_proto::model::pod_network;
 use fairlead_proto::v1::{HostCondition, HostConditionState as State, HostReport, PodNetworkReport, PolicyReport};
 use fairlead_proto::view::NamespacedName;
 use ipnet::IpNet;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use tokio::sync::watch;
+
+pub(crate) use types::*;
+pub use types::{FIREWALL, NODE_LOCAL_DNS};
 
 /// Maximum number of Services in a condition. This and the next three limits are documented in sync.proto.
 pub(super) const MAX_SERVICES: usize = 100;
@@ -18,45 +22,11 @@ const MAX_ADDRESSES: usize = 32;
 /// Maximum number of overlaps listed in a message.
 const MAX_LISTED_OVERLAPS: usize = 4;
 
-/// The type of the firewall's condition.
-pub const FIREWALL: &str = "FirewallAllowsServices";
-/// The type of the condition of firewall rules that the clients of Services do not pass.
-pub(super) const FIREWALL_APPLIES: &str = "FirewallAppliesToServices";
-/// The type of the condition of the node-local DNS address.
-pub const NODE_LOCAL_DNS: &str = "NodeLocalDNSAvailable";
-/// The type of the condition of the path probes.
-pub(crate) const SERVICE_PATH: &str = "ServicePathAvailable";
-/// The type of the condition that lists the calls that hang.
-pub(super) const AGENT_RESPONSIVE: &str = "AgentResponsive";
-/// The type of the condition of LoadBalancer addresses that keep moving.
-pub(crate) const ADDRESSES_STABLE: &str = "AddressesStable";
-/// The type of the condition of LoadBalancer addresses whose network no node reaches.
-pub(crate) const ADDRESS_LINKS: &str = "AddressLinksUp";
-/// The type of the condition of LoadBalancer addresses for which the address hook fails.
-pub(crate) const ADDRESSES_ATTACHED: &str = "AddressesAttached";
-/// The type of the condition of a container engine that the agent may not ask.
-pub(crate) const CONTAINERS_DISCOVERED: &str = "ContainersDiscovered";
-/// The type of the condition of a container whose name hides a Service.
-pub(crate) const SERVICE_NAMES_VISIBLE: &str = "ServiceNamesVisible";
-/// The type of the condition of a conntrack table that is nearly full.
-pub(super) const CONNTRACK_TABLE_AVAILABLE: &str = "ConntrackTableAvailable";
-
 /// Whether the host has been examined. Some conditions do not count, because they are known before the first sync.
 #[must_use]
 pub fn is_examined(report: &HostReport) -> bool {
-    let early = [
-        FIREWALL_APPLIES,
-        NODE_LOCAL_DNS,
-        SERVICE_PATH,
-        ADDRESSES_STABLE,
-        ADDRESS_LINKS,
-        ADDRESSES_ATTACHED,
-        pod_network::CONDITION,
-        CONTAINERS_DISCOVERED,
-        SERVICE_NAMES_VISIBLE,
-        CONNTRACK_TABLE_AVAILABLE,
-    ];
-    report.conditions.iter().any(|condition| !early.contains(&&*condition.r#type))
+    let is_early = |name: &str| ConditionType::find(name).is_some_and(|known| known.is_early);
+    report.conditions.iter().any(|condition| !is_early(&condition.r#type))
 }
 
 /// Publishes conditions. Clones share one report.
@@ -207,7 +177,6 @@ fn with_error(message: String, error: Option<&std::io::Error>) -> String {
 /// Whether the Service ranges are free of the host's networks.
 #[must_use]
 pub fn service_range(overlaps: &[Overlap], conflicts: &BTreeMap<NamespacedName, IpAddr>) -> HostCondition {
-    const NAME: &str = "ServiceRangeAvailable";
     let named = |overlap: &Overlap| format!("{} ({})", overlap.net, overlap.description);
     if let Some((service, ip)) = conflicts.first_key_value() {
         let within = overlaps.iter().rfind(|overlap| overlap.net.contains(ip)).map(named).unwrap_or_default();
@@ -216,10 +185,15 @@ pub fn service_range(overlaps: &[Overlap], conflicts: &BTreeMap<NamespacedName, 
             "fairlead delete service {} -n {}, then create it again without spec.clusterIP",
             service.name, service.namespace
         );
-        return affecting(failing(NAME, "ClusterIPConflict", &message, &fix), conflicts.keys());
+        return affecting(failing(SERVICE_RANGE_AVAILABLE, "ClusterIPConflict", &message, &fix), conflicts.keys());
     }
     let Some(first) = overlaps.first() else {
-        return without_fix(NAME, State::Ok, "NoOverlap", "no network of the host overlaps the Service range");
+        return without_fix(
+            SERVICE_RANGE_AVAILABLE,
+            State::Ok,
+            "NoOverlap",
+            "no network of the host overlaps the Service range",
+        );
     };
     let mut list: Vec<String> = overlaps.iter().take(MAX_LISTED_OVERLAPS).map(named).collect();
     list.extend(
@@ -232,7 +206,7 @@ pub fn service_range(overlaps: &[Overlap], conflicts: &BTreeMap<NamespacedName, 
     let message = format!("the Service range {} overlaps {}; {effect}", first.range, list.join(", "));
     affecting(
         failing(
-            NAME,
+            SERVICE_RANGE_AVAILABLE,
             "Overlap",
             &message,
             "create new clusters with `fairlead init --service-cidr` and a range that no network uses",
@@ -244,12 +218,11 @@ pub fn service_range(overlaps: &[Overlap], conflicts: &BTreeMap<NamespacedName, 
 /// Whether the host has a route for Service addresses. `missing` is a destination without one, and the command that adds it.
 #[must_use]
 pub fn route(missing: Option<(IpNet, String)>, error: Option<&std::io::Error>) -> HostCondition {
-    const NAME: &str = "ServiceRouteAvailable";
     let Some((net, fix)) = missing else {
-        return without_fix(NAME, State::Ok, "Routed", "the host has a route for Service addresses");
+        return without_fix(SERVICE_ROUTE_AVAILABLE, State::Ok, "Routed", "the host has a route for Service addresses");
     };
     let message = format!("the host has no route to {net}, so its own connections to Services fail");
-    failing(NAME, "NoRoute", &with_error(message, error), &fix)
+    failing(SERVICE_ROUTE_AVAILABLE, "NoRoute", &with_error(message, error), &fix)
 }
 
 /// Whether the kernel forwards Service traffic. `disabled` is a family in which it does not.
@@ -259,52 +232,61 @@ pub fn forwarding(
     services: &BTreeSet<NamespacedName>,
     error: Option<&std::io::Error>,
 ) -> HostCondition {
-    const NAME: &str = "ForwardingEnabled";
     let sysctl = match disabled {
-        None => return without_fix(NAME, State::Ok, "Enabled", "the kernel forwards Service traffic"),
+        None => return without_fix(FORWARDING_ENABLED, State::Ok, "Enabled", "the kernel forwards Service traffic"),
         Some(Family::V4) => "net.ipv4.ip_forward",
         Some(Family::V6) => "net.ipv6.conf.all.forwarding",
     };
     let message = format!("{sysctl} is 0, so NodePorts and external addresses cannot reach endpoints on other hosts");
     let fix = format!("sysctl -w {sysctl}=1");
-    affecting(failing(NAME, "ForwardingDisabled", &with_error(message, error), &fix), services)
+    affecting(failing(FORWARDING_ENABLED, "ForwardingDisabled", &with_error(message, error), &fix), services)
 }
 
 /// Whether the host still has the addresses that it advertises.
 #[must_use]
 pub fn node_address(removed: Option<IpAddr>) -> HostCondition {
-    const NAME: &str = "NodeAddressAssigned";
     const ADDRESS_REMOVED_FIX: &str = "on that host, run `fairlead join --address auto`, or correct node-ip in \
                                        /etc/fairlead/agent.toml and restart the agent";
     let Some(ip) = removed else {
-        return without_fix(NAME, State::Ok, "Assigned", "no advertised address was removed from the host");
+        return without_fix(
+            NODE_ADDRESS_ASSIGNED,
+            State::Ok,
+            "Assigned",
+            "no advertised address was removed from the host",
+        );
     };
     let message = format!("the host no longer has its node address {ip}, so its pods are unreachable");
-    failing(NAME, "AddressRemoved", &message, ADDRESS_REMOVED_FIX)
+    failing(NODE_ADDRESS_ASSIGNED, "AddressRemoved", &message, ADDRESS_REMOVED_FIX)
 }
 
 /// Whether conntrack tolerates TCP segments outside the window.
 #[must_use]
 pub fn conntrack(is_strict: bool, error: Option<&std::io::Error>) -> HostCondition {
-    const NAME: &str = "ConntrackLiberal";
     if !is_strict {
-        return without_fix(NAME, State::Ok, "Liberal", "a TCP segment outside the window resets no connection");
+        return without_fix(
+            CONNTRACK_LIBERAL,
+            State::Ok,
+            "Liberal",
+            "a TCP segment outside the window resets no connection",
+        );
     }
     let message = with_error("a TCP segment outside the window can reset a Service connection".to_owned(), error);
-    affecting(failing(NAME, "Strict", &message, "sysctl -w net.netfilter.nf_conntrack_tcp_be_liberal=1"), [])
+    affecting(
+        failing(CONNTRACK_LIBERAL, "Strict", &message, "sysctl -w net.netfilter.nf_conntrack_tcp_be_liberal=1"),
+        [],
+    )
 }
 
 /// Whether containers can reach themselves. `missing` is a bridge port without hairpin mode, and its container's Services.
 #[must_use]
 pub fn hairpin(missing: Option<(&str, &BTreeSet<NamespacedName>)>, error: Option<&std::io::Error>) -> HostCondition {
-    const NAME: &str = "ContainerHairpinEnabled";
     let Some((port, services)) = missing else {
-        return without_fix(NAME, State::Ok, "Enabled", "no container lacks hairpin mode");
+        return without_fix(CONTAINER_HAIRPIN_ENABLED, State::Ok, "Enabled", "no container lacks hairpin mode");
     };
     let message =
         format!("bridge port {port} is not in hairpin mode, so its container cannot reach itself through a Service");
     let fix = format!("bridge link set dev {} hairpin on", shlex::try_quote(port).unwrap_or_default());
-    affecting(failing(NAME, "HairpinDisabled", &with_error(message, error), &fix), services)
+    affecting(failing(CONTAINER_HAIRPIN_ENABLED, "HairpinDisabled", &with_error(message, error), &fix), services)
 }
 
 #[cfg(test)]

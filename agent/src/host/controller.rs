@@ -16,7 +16,7 @@ use crate::host::record::Record;
 use crate::host::settings::SettingsContext;
 use crate::host::topology::{self, Peers};
 use crate::host::usage::Usage;
-use crate::host::{Options, PublishedBySource, facts, reverse_path, source_routes};
+use crate::host::{Options, PublishedBySource, facts, source_routes};
 use crate::kernel::linux::{ANY_PORT, RouteSocket, in_namespace, source_address};
 use crate::kernel::network::Network;
 use crate::plan::published::PublishedPort;
@@ -428,7 +428,7 @@ impl HostController {
         }
         match in_namespace(namespace, || settings.check_reverse_path()) {
             Ok(Some(condition)) => host_conditions.push(condition),
-            _ => self.outputs.reporter.remove_condition(reverse_path::CONDITION),
+            _ => self.outputs.reporter.remove_condition(conditions::REVERSE_PATH_ALLOWS_CLIENTS),
         }
         let endpoints = usage.own_addresses.values().flat_map(|addresses| addresses.keys());
         self.inputs.topology.note_endpoints(endpoints, &self.network, &mut self.record.topology);

@@ -4,7 +4,7 @@
 //! therefore get through only if it has the default route, or a source rule applies. The filter is the host's defence
 //! against forged addresses, so the agent does not change it. It only warns, because it cannot know of such clients.
 
-use crate::host::conditions;
+use crate::host::conditions::{self, REVERSE_PATH_ALLOWS_CLIENTS};
 use crate::host::local_networks::is_engine_bridge_name;
 use crate::kernel::linux::sysctl;
 use crate::kernel::network::{Network, RoutingRule, RuleSelector};
@@ -14,7 +14,6 @@ use ipnet::{IpNet, Ipv4Net};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
-pub(super) const CONDITION: &str = "ReversePathAllowsClients";
 /// The value of `rp_filter` for strict filtering.
 const STRICT: i64 = 1;
 
@@ -71,7 +70,10 @@ impl Filter {
              dropped unless they have a route of their own",
             Vec::from_iter(names).join(", ")
         );
-        let condition = conditions::affecting(conditions::failing(CONDITION, "StrictFilter", &message, &fix), services);
+        let condition = conditions::affecting(
+            conditions::failing(REVERSE_PATH_ALLOWS_CLIENTS, "StrictFilter", &message, &fix),
+            services,
+        );
         Some(HostCondition { state: HostConditionState::Warning.into(), ..condition })
     }
 

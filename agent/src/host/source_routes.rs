@@ -10,7 +10,7 @@
 //! Invariant: only the default route is replaced, so a client or an endpoint with a more specific route keeps it.
 
 use crate::host::Options;
-use crate::host::conditions::{self, Reporter};
+use crate::host::conditions::{self, Reporter, SOURCE_ROUTING_FOLLOWED};
 use crate::kernel::catalog::UPLINKS_TABLE;
 use crate::kernel::keeper::{self, Schedule, Status, Table, TableChain, TableFamily, TableKeeper, match_service_flow};
 use crate::kernel::linux::{routing_rules, sysctl};
@@ -29,7 +29,6 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-const CONDITION: &str = "SourceRoutingFollowed";
 /// The first packet of a connection in iptables mode also has the masquerade bit.
 const MASK: u32 = !MASQUERADE_MARK;
 const MAX_UPLINKS: usize = 32;
@@ -196,11 +195,11 @@ pub async fn maintain(
 fn condition(error: Option<&str>) -> HostCondition {
     let Some(error) = error else {
         let message = "replies of Services follow the host's rules for their source address";
-        return conditions::without_fix(CONDITION, HostConditionState::Ok, "Followed", message);
+        return conditions::without_fix(SOURCE_ROUTING_FOLLOWED, HostConditionState::Ok, "Followed", message);
     };
     let message = format!("replies of Services ignore the host's rules for their source address ({error})");
     let fix = "correct the error, or add routes to the clients to the main table";
-    conditions::affecting(conditions::failing(CONDITION, "InstallFailed", &message, fix), [])
+    conditions::affecting(conditions::failing(SOURCE_ROUTING_FOLLOWED, "InstallFailed", &message, fix), [])
 }
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 
 use super::host::Connection;
 use super::ring::Successor;
-use crate::host::conditions::{affecting, failing, without_fix};
+use crate::host::conditions::{ECHO_REQUESTS_ANSWERED, affecting, failing, without_fix};
 use crate::plan::internal::EndpointState;
 use crate::plan::service::Protocol;
 use fairlead_proto::host_check::connect_to_endpoints;
@@ -12,8 +12,6 @@ use fairlead_proto::view::{EndpointList, ServiceView};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-/// The type of the node condition.
-const CONDITION: &str = "EchoRequestsAnswered";
 /// The discard port. It is normally closed, so a host without a firewall for TCP refuses the connection.
 const CLOSED_PORT: u16 = 9;
 /// Maximum number of endpoints that one check connects to.
@@ -124,7 +122,7 @@ async fn connect(target: SocketAddr, if_silent: Connection) -> Connection {
 pub(super) fn condition(blocked: &[&Successor]) -> HostCondition {
     if blocked.is_empty() {
         let message = "no watched host is known to drop echo requests";
-        return without_fix(CONDITION, HostConditionState::Ok, "NotBlocked", message);
+        return without_fix(ECHO_REQUESTS_ANSWERED, HostConditionState::Ok, "NotBlocked", message);
     }
     let mut hosts = Vec::new();
     for node in blocked {
@@ -135,7 +133,7 @@ pub(super) fn condition(blocked: &[&Successor]) -> HostCondition {
         hosts.join(" and ")
     );
     let fix = "allow ICMP and ICMPv6 echo requests and replies between the nodes, on the hosts and in the network";
-    let condition = failing(CONDITION, "EchoBlocked", &message, fix);
+    let condition = failing(ECHO_REQUESTS_ANSWERED, "EchoBlocked", &message, fix);
     // It affects no Service, which makes it a warning.
     affecting(condition, [])
 }

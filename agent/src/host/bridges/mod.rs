@@ -18,7 +18,7 @@ pub(super) use install::remove_routes;
 pub(crate) use table::full_table;
 
 use crate::host::Options;
-use crate::host::conditions::{self, Reporter};
+use crate::host::conditions::{self, BRIDGES_FORWARD_SERVICES, Reporter};
 use crate::kernel::KernelError;
 use crate::kernel::keeper::{self, Inventory, TableFamily, TableId};
 use crate::kernel::linux::{RouteSocket, may_rewrite_headers, spawn_in_namespace, sysctl};
@@ -39,7 +39,6 @@ use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-const CONDITION: &str = "BridgesForwardServices";
 /// Interval for checking the sysctls and the rules, neither of which announces all its changes.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The same in IPVS mode, where a check runs iptables.
@@ -301,7 +300,7 @@ fn condition(bridges: &[Bridge], obstacle: Option<Obstacle<'_>>, forwarded: &[Na
     let affected = bridges.iter().find(|bridge| !bridge.rerouted.is_empty() && !bridge.is_promiscuous);
     let Some((bridge, obstacle)) = affected.zip(obstacle) else {
         let message = "Service traffic can leave a bridge by the port that it came from";
-        return conditions::without_fix(CONDITION, HostConditionState::Ok, "Forwarding", message);
+        return conditions::without_fix(BRIDGES_FORWARD_SERVICES, HostConditionState::Ok, "Forwarding", message);
     };
     let problem = format!(
         "br_netfilter is active on bridge {}, which drops Service traffic between two other hosts",
@@ -316,7 +315,7 @@ fn condition(bridges: &[Bridge], obstacle: Option<Obstacle<'_>>, forwarded: &[Na
          net.bridge.bridge-nf-call-ip6tables=0; ip link set {} type bridge nf_call_iptables 0 nf_call_ip6tables 0",
         bridge.name
     );
-    conditions::affecting(conditions::failing(CONDITION, reason, &message, &fix), forwarded)
+    conditions::affecting(conditions::failing(BRIDGES_FORWARD_SERVICES, reason, &message, &fix), forwarded)
 }
 
 #[cfg(test)]

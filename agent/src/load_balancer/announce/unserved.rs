@@ -1,6 +1,6 @@
 //! Decides which LoadBalancer Services this node cannot serve, so that their addresses go elsewhere. Pure.
 
-use crate::host::conditions::FIREWALL;
+use crate::host::conditions::{ConditionType, FIREWALL, MovedAddresses};
 use crate::load_balancer::announce::assignments::{Assigned, Assignments};
 use crate::load_balancer::announce::interfaces::Interfaces;
 use crate::load_balancer::announce::segment::SegmentId;
@@ -9,11 +9,6 @@ use fairlead_proto::v1::{AddressAssignment, HostCondition, HostConditionState, H
 use fairlead_proto::view::NamespacedName;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
-
-/// The conditions that keep a node from serving an address.
-const BLOCKING: [&str; 2] = [FIREWALL, "ForwardingEnabled"];
-/// This one counts only for Routed addresses. The path of a Layer2 address is tested itself, by its successors.
-const PATH: &str = "ServicePathAvailable";
 
 /// What this node knows against itself.
 #[derive(Clone, Debug, Default, PartialEq)]
@@ -45,13 +40,16 @@ pub struct Unserved {
 pub fn failing_conditions(report: &HostReport) -> Vec<HostCondition> {
     let mut failing = Vec::new();
     for condition in &report.conditions {
-        let name = condition.r#type.as_str();
-        let concerns_addresses = BLOCKING.contains(&name) || name == PATH;
+        let concerns_addresses = moved_addresses(condition) != MovedAddresses::None;
         if concerns_addresses && condition.state() == HostConditionState::Failing {
             failing.push(condition.clone());
         }
     }
     failing
+}
+
+fn moved_addresses(condition: &HostCondition) -> MovedAddresses {
+    ConditionType::find(&condition.r#type).map_or(MovedAddresses::None, |known| known.moves)
 }
 
 impl Faults {
@@ -96,7 +94,7 @@ impl Faults {
     /// Returns whether a failing condition keeps this node from serving a Service at an address.
     fn blocks(&self, service: &str, assignment: &AddressAssignment) -> bool {
         self.conditions.iter().any(|condition| {
-            let applies = assignment.routed || condition.r#type != PATH;
+            let applies = assignment.routed || moved_addresses(condition) != MovedAddresses::Routed;
             let is_internal = condition.r#type == FIREWALL && self.blocked_only_internally.contains(service);
             applies && !is_internal && affects(condition, service)
         })

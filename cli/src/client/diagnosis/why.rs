@@ -31,6 +31,7 @@ use crate::client::diagnosis::app_label;
 use crate::client::diagnosis::check::topic;
 use crate::client::diagnosis::findings::{Finding, Level};
 use crate::client::plural::counted;
+use fairlead_agent::internal::SERVICE_PATH;
 use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::v1::{Endpoint, Pod, Service, ServicePort, int_or_string};
 use fairlead_server::machine::expansion::{is_oversized, port_weight};
@@ -76,7 +77,7 @@ pub fn diagnose_service(facts: &ServiceFacts) -> Diagnosis {
     }
     findings.extend(check_name_resolution(facts));
     let failures = findings.iter().filter(|finding| finding.level == Level::Wrong);
-    let first_failure = failures.min_by_key(|finding| finding.topic == topic::SERVICE_PATH_AVAILABLE);
+    let first_failure = failures.min_by_key(|finding| finding.topic == topic::of_condition(SERVICE_PATH));
     let failed_copy = findings.iter().find(|finding| finding.level == Level::Warn && finding.topic == topic::WORKLOADS);
     let log_command = failed_copy.and_then(|finding| finding.details.last());
     let next = match first_failure.map(|finding| &finding.hint).or(log_command) {

@@ -7,6 +7,7 @@ use crate::client::model::Model;
 use crate::client::model::nodes::NodeReport;
 use crate::client::plural::format_age;
 use crate::client::quorum::find_better_server;
+use fairlead_agent::internal::SERVICE_PATH;
 use fairlead_proto::v1::{Condition, MemberState, MemberStatus, Node};
 use fairlead_server::internal::{member_state, state_name};
 use fairlead_server::machine::derive::{AGENT_NOT_RESPONDING, NODE_SHUTDOWN};
@@ -203,7 +204,7 @@ fn report_faults(name: &str, parts: &Parts<'_>, overview: &mut Overview) -> bool
     // Endpoints that do not answer are a problem of their Service.
     let mut failures = findings.filter(|it| it.level == Level::Wrong && it.topic != topic::ENDPOINTS);
     // Failing test connections are the effect of any other fault.
-    let cause = failures.clone().find(|finding| finding.topic != topic::SERVICE_PATH_AVAILABLE);
+    let cause = failures.clone().find(|finding| finding.topic != topic::of_condition(SERVICE_PATH));
     let Some(failure) = cause.or_else(|| failures.next()) else { return false };
     let names_node = failure.text.contains(&format!("node {name}"));
     let text = if names_node { failure.text.clone() } else { format!("on {name}, {}", failure.text) };

@@ -50,7 +50,7 @@ pub fn check_pod_network(nodes: &[NodeProgress]) -> Option<Finding> {
         counted_as(outside.len(), "node is", "nodes are"),
         first.name
     );
-    Some(Finding::wrong(text, "fairlead network status").with_topic(topic::POD_NETWORK_AVAILABLE))
+    Some(Finding::wrong(text, "fairlead network status").with_topic(topic::of_condition(pod_network::CONDITION)))
 }
 
 /// Returns true if a live node that programs a kernel has reported no host conditions.
@@ -73,12 +73,9 @@ pub fn condition_finding(node: &str, condition: &HostCondition) -> Finding {
         HostConditionState::Failing => Finding::wrong(text("fails"), hint),
         HostConditionState::Unknown => Finding::unexamined(text("could not be examined"), hint),
     };
-    // A newer agent may send a type that has no section.
-    let section = topic::ALL.iter().copied().find(|anchor| anchor.eq_ignore_ascii_case(r#type));
-    let section = if condition.reason == "EndpointsUnreachable" { Some(topic::ENDPOINTS) } else { section };
-    finding
-        .with_details(describe_affected_services(&condition.services).into_iter().collect())
-        .with_topic(section.unwrap_or(topic::HOST_CONDITIONS))
+    let section =
+        if condition.reason == "EndpointsUnreachable" { topic::ENDPOINTS } else { topic::of_condition(r#type) };
+    finding.with_details(describe_affected_services(&condition.services).into_iter().collect()).with_topic(section)
 }
 
 fn describe_affected_services(services: &[String]) -> Option<String> {
@@ -123,8 +120,8 @@ mod tests {
             summary,
             [
                 (Level::Ok, false, ""),
-                (Level::Wrong, false, topic::FORWARDING_ENABLED),
-                (Level::Warn, false, topic::CONNTRACK_LIBERAL),
+                (Level::Wrong, false, "forwardingenabled"),
+                (Level::Warn, false, "conntrackliberal"),
                 (Level::Warn, true, topic::HOST_CONDITIONS),
             ]
         );

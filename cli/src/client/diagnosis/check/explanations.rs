@@ -43,7 +43,7 @@ mod tests {
 
     #[test]
     fn every_topic_has_an_explanation_without_links() {
-        for name in topic::ALL {
+        for name in topic::ALL.iter() {
             let text = explain(name).unwrap();
             assert!(text.lines().count() > 2 && !text.contains("](") && !text.contains("\n## "), "{text}");
         }

@@ -28,13 +28,30 @@ pub mod versions;
 use crate::client::diagnosis::findings::{Finding, Impact, Level};
 use serde_json::{Value, json};
 
-/// Declares a constant for each section of CHECKS.md, and the list of all of them.
+/// Declares a constant for each section of CHECKS.md, and the list of all sections. Those of the node conditions come
+/// from the agent's table.
 macro_rules! topics {
     ($($name:ident = $anchor:literal,)*) => {
         /// The anchors of the sections in CHECKS.md.
         pub mod topic {
+            use fairlead_agent::internal::CONDITION_TYPES;
+            use std::sync::LazyLock;
+
             $(pub const $name: &str = $anchor;)*
-            pub const ALL: &[&str] = &[$($name),*];
+
+            static CONDITIONS: LazyLock<Vec<String>> =
+                LazyLock::new(|| CONDITION_TYPES.iter().map(|known| known.name.to_lowercase()).collect());
+
+            pub static ALL: LazyLock<Vec<&str>> = LazyLock::new(|| {
+                let conditions = CONDITIONS.iter().map(String::as_str);
+                [$($name),*].into_iter().chain(conditions).collect()
+            });
+
+            /// Returns the anchor for a type of node condition. A newer agent may send one that has no section.
+            pub fn of_condition(name: &str) -> &'static str {
+                let anchor = CONDITIONS.iter().find(|anchor| anchor.eq_ignore_ascii_case(name));
+                anchor.map_or(HOST_CONDITIONS, String::as_str)
+            }
         }
     };
 }
@@ -76,29 +93,6 @@ topics! {
     VERSIONS = "versions",
     WARNINGS = "warnings",
     WORKLOADS = "workloads",
-    // One for each type of host condition.
-    ADDRESSES_ATTACHED = "addressesattached",
-    ADDRESSES_STABLE = "addressesstable",
-    ADDRESS_LINKS_UP = "addresslinksup",
-    AGENT_RESPONSIVE = "agentresponsive",
-    BRIDGES_FORWARD_SERVICES = "bridgesforwardservices",
-    CONNTRACK_LIBERAL = "conntrackliberal",
-    CONNTRACK_TABLE_AVAILABLE = "conntracktableavailable",
-    CONTAINER_HAIRPIN_ENABLED = "containerhairpinenabled",
-    CONTAINERS_DISCOVERED = "containersdiscovered",
-    ECHO_REQUESTS_ANSWERED = "echorequestsanswered",
-    FIREWALL_ALLOWS_SERVICES = "firewallallowsservices",
-    FIREWALL_APPLIES_TO_SERVICES = "firewallappliestoservices",
-    FORWARDING_ENABLED = "forwardingenabled",
-    NODE_ADDRESS_ASSIGNED = "nodeaddressassigned",
-    NODE_LOCAL_DNS_AVAILABLE = "nodelocaldnsavailable",
-    POD_NETWORK_AVAILABLE = "podnetworkavailable",
-    REVERSE_PATH_ALLOWS_CLIENTS = "reversepathallowsclients",
-    SERVICE_NAMES_VISIBLE = "servicenamesvisible",
-    SERVICE_PATH_AVAILABLE = "servicepathavailable",
-    SERVICE_RANGE_AVAILABLE = "servicerangeavailable",
-    SERVICE_ROUTE_AVAILABLE = "servicerouteavailable",
-    SOURCE_ROUTING_FOLLOWED = "sourceroutingfollowed",
 }
 
 /// A group of findings on one subject.

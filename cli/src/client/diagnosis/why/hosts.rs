@@ -5,6 +5,7 @@ use crate::client::diagnosis::check::conditions::{condition_finding, is_unreport
 use crate::client::diagnosis::check::topic;
 use crate::client::diagnosis::findings::Finding;
 use crate::client::plural::{counted, counted_as};
+use fairlead_agent::internal::SERVICE_PATH;
 use fairlead_proto::model::host::affects;
 use fairlead_proto::v1::{HostCondition, HostConditionState, NodeProgress};
 
@@ -28,14 +29,14 @@ pub fn check_host_conditions(facts: &ServiceFacts) -> Vec<Finding> {
         }
     }
     // Failing test connections are the effect of the other conditions, which have a fix.
-    let is_effect = |condition: &HostCondition| condition.r#type.eq_ignore_ascii_case(topic::SERVICE_PATH_AVAILABLE);
+    let is_effect = |condition: &HostCondition| condition.r#type == SERVICE_PATH;
     failing.sort_by_key(|(_, condition)| is_effect(condition));
     let to_finding = |(node, condition): &(&NodeProgress, &HostCondition)| {
         let finding = condition_finding(&node.name, condition);
         if is_effect(condition) {
             // Its own fix is to run `why`.
             let hint = format!("fairlead describe node {}", node.name);
-            return Finding::wrong(finding.text, hint).with_topic(topic::SERVICE_PATH_AVAILABLE);
+            return Finding::wrong(finding.text, hint).with_topic(topic::of_condition(SERVICE_PATH));
         }
         let fix = format!("fix: {}", finding.hint);
         finding.with_details(vec![fix])
