@@ -4,6 +4,7 @@
 //! Each client's results are stored in `cli/tests/conformance/CLIENT.txt`. A run with different results fails, unless
 //! `FAIRLEAD_WRITE_DOCS=1` is set, in which case it updates its file and the table.
 
+use fairlead_testkit::generated;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
@@ -56,6 +57,7 @@ pub const ROWS: [(&str, &str); 36] = [
     ("delete", "`delete`, including by selector; preconditions and finalizers"),
 ];
 
+const DOCUMENT: &str = "docs/reference/kubernetes.md";
 const TABLE_START: &str =
     "<!-- The runs of cli/tests/it/{kubectl,kube_rs,python}.rs write this table: FAIRLEAD_WRITE_DOCS=1 -->\n";
 const TABLE_END: &str = "<!-- end of the table -->\n";
@@ -84,7 +86,7 @@ impl ConformanceResults {
     /// Compares these results with those recorded for `client`, or overwrites them if `FAIRLEAD_WRITE_DOCS=1`.
     pub fn check_or_update(&self, client: &str) {
         assert!(CLIENTS.iter().any(|(file, _)| *file == client), "{client}");
-        if !should_write_docs() {
+        if !generated::should_write() {
             assert_eq!(
                 self,
                 &load_recorded(client),
@@ -105,10 +107,6 @@ impl ConformanceResults {
         std::fs::write(results_path(client), text).unwrap();
         check_document();
     }
-}
-
-fn should_write_docs() -> bool {
-    std::env::var_os("FAIRLEAD_WRITE_DOCS").is_some_and(|value| value == "1")
 }
 
 fn results_path(client: &str) -> PathBuf {
@@ -170,20 +168,13 @@ fn note_number(notes: &mut Vec<String>, difference: &str) -> usize {
 /// Checks that the table in `docs/reference/kubernetes.md` matches the recorded results, or rewrites it if
 /// `FAIRLEAD_WRITE_DOCS=1`.
 pub fn check_document() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/kubernetes.md");
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(DOCUMENT);
     // Lock the file, because several clients' tests may finish concurrently.
     let lock = std::fs::File::open(&path).unwrap();
     lock.lock().unwrap();
     let document = std::fs::read_to_string(&path).unwrap();
     let (before, rest) = document.split_once(TABLE_START).expect("the document has the table's start marker");
-    let (committed, after) = rest.split_once(TABLE_END).expect("the document has the table's end marker");
+    let (_, after) = rest.split_once(TABLE_END).expect("the document has the table's end marker");
     let rendered = render_table(&CLIENTS.map(|(file, title)| (title, load_recorded(file))));
-    if should_write_docs() {
-        std::fs::write(&path, format!("{before}{TABLE_START}{rendered}{TABLE_END}{after}")).unwrap();
-    } else {
-        assert_eq!(
-            committed, rendered,
-            "docs/reference/kubernetes.md is stale; set FAIRLEAD_WRITE_DOCS=1 to update it"
-        );
-    }
+    generated::check_or_write(DOCUMENT, &format!("{before}{TABLE_START}{rendered}{TABLE_END}{after}"));
 }

@@ -3,6 +3,7 @@
 
 pub mod bus;
 pub mod fuzz;
+pub mod generated;
 pub mod namespace;
 pub mod net;
 mod ports;
@@ -25,6 +26,9 @@ pub fn current_test_name() -> String {
 /// The file cannot be read.
 #[must_use]
 pub fn read_project_file(path: &str) -> String {
-    let root = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..");
-    std::fs::read_to_string(root.join(path)).expect(path)
+    std::fs::read_to_string(project_path(path)).expect(path)
+}
+
+fn project_path(path: &str) -> std::path::PathBuf {
+    std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../..").join(path)
 }
