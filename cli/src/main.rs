@@ -13,6 +13,8 @@ mod host_dns;
 mod man;
 mod notify;
 mod options;
+#[cfg(test)]
+mod reference;
 mod system;
 mod telemetry;
 

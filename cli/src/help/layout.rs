@@ -35,7 +35,7 @@ const FIRST_SCREEN_END: &str = "`fairlead COMMAND --help` shows a command's opti
 ";
 
 /// The headings in `fairlead help --all`, each with its commands.
-const GROUPS: [(&str, &[&str]); 7] = [
+pub const GROUPS: [(&str, &[&str]); 7] = [
     ("Set-up commands", &["init", "join", "leave", "expose", "notify", "dns", "network", "policy"]),
     ("Basic commands", &["get", "describe", "restart", "apply", "create", "edit", "delete"]),
     (

@@ -31,7 +31,7 @@ fn add_recursively(command: Command, path: &str) -> Command {
 }
 
 /// Returns the section of the command with this space-separated path.
-fn examples(path: &str) -> Option<&'static str> {
+pub fn examples(path: &str) -> Option<&'static str> {
     let (_, rest) = EXAMPLES.split_once(&format!("[{path}]\n"))?;
     rest.split("\n[").next().map(str::trim)
 }

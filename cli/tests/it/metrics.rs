@@ -1,5 +1,5 @@
-//! Metric names are a stable interface. These tests check that the metric tables, `docs/reference/metrics.md`, the source code
-//! and the output of running processes agree.
+//! Metric names are a stable interface. These tests check that the metric tables, the source code and the output of
+//! running processes agree.
 
 use crate::common::{Cluster, FAIRLEAD, Process, eventually, free_port, service};
 use fairlead_proto::metric::{Metric, MetricKind};
@@ -11,34 +11,12 @@ use std::process::Command;
 const SERVER: &[Metric] = fairlead_server::metrics::METRICS;
 const AGENT: &[Metric] = fairlead_agent::metrics::METRICS;
 
-const PROCESS_NOTE: &str = "Servers and agents also export the standard `process_*` metrics, for CPU time, memory, threads, open files and start time.";
-
 fn kind_name(kind: MetricKind) -> &'static str {
     match kind {
         MetricKind::Counter => "counter",
         MetricKind::Gauge => "gauge",
         MetricKind::Histogram => "histogram",
     }
-}
-
-fn render_table(title: &str, metrics: &[Metric]) -> String {
-    let rows =
-        metrics.iter().map(|metric| format!("| `{}` | {} | {} |\n", metric.name, kind_name(metric.kind), metric.help));
-    format!("## {title}\n\n| Name | Type | Description |\n|---|---|---|\n{}", rows.collect::<String>())
-}
-
-#[test]
-fn metrics_doc_matches_metric_tables() {
-    let server_only: Vec<Metric> = SERVER.iter().filter(|metric| !DNS.contains(metric)).copied().collect();
-    let expected = format!(
-        "# Metrics\n\nMetric names are stable across releases. Times are in seconds and sizes are in bytes.\n{PROCESS_NOTE}\n\n{}\n{}\n{}",
-        render_table("Server (`--listen-metrics`, with a client certificate)", &server_only),
-        render_table("Agent (`--listen-metrics`)", AGENT),
-        render_table("DNS (servers and agents)", DNS)
-    );
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/reference/metrics.md");
-    let actual = std::fs::read_to_string(path).unwrap_or_default();
-    assert!(actual == expected, "docs/reference/metrics.md should be:\n{expected}");
 }
 
 fn collect_sources(dir: &Path, texts: &mut Vec<String>) {

@@ -186,18 +186,3 @@ fn daemons_start_with_client_config_in_environment() {
         }
     }
 }
-
-#[test]
-fn configuration_page_lists_every_daemon_flag() {
-    let page = read_project_file("docs/reference/configuration.md");
-    for daemon in ["server", "agent", "dev"] {
-        let help = text(&run(Command::new(FAIRLEAD).args([daemon, "-h"]), "").stdout);
-        let options = help.lines().filter(|line| line.starts_with("  -") || line.starts_with("      --"));
-        let flags: Vec<&str> = options.filter_map(|line| line.split(' ').find(|word| word.starts_with("--"))).collect();
-        assert!(flags.len() > 10, "{help}");
-        let documented = |flag: &str| page.contains(&format!("`{flag}`")) || page.contains(&format!("`{flag} "));
-        let missing: Vec<_> =
-            flags.iter().filter(|flag| !["--help", "--version"].contains(flag) && !documented(flag)).collect();
-        assert!(missing.is_empty(), "{daemon}: {missing:?}");
-    }
-}

@@ -3,6 +3,8 @@
 use super::{parse_seconds, table};
 use crate::v1::{Kind, ObjectMeta};
 
+pub use table::{ANNOTATIONS, Annotation};
+
 /// Service annotation: `false` stops nodes from trying a refused connection at another endpoint. The default is the
 /// value of [`OUTLIER_EJECTION`](super::OUTLIER_EJECTION).
 pub const CONNECTION_RETRIES: &str = "fairlead.io/connection-retries";

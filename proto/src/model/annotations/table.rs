@@ -18,7 +18,9 @@ const MAX_SHARING_KEY_BYTES: usize = 253;
 /// The error says what the value must be.
 type Validation = Result<(), String>;
 
-pub(super) struct Annotation {
+/// An annotation that users may set.
+pub struct Annotation {
+    /// The key, with its prefix.
     pub name: &'static str,
     /// The kind of object that may have it.
     pub kind: Kind,
@@ -26,29 +28,145 @@ pub(super) struct Annotation {
     pub version: u32,
     /// Checks a value, given the metadata of the object that has it.
     pub validate: fn(&str, &ObjectMeta) -> Validation,
+    /// What it does, in Markdown, for the manual.
+    pub description: &'static str,
 }
 
-/// An error lists the supported annotations in this order.
-const ANNOTATIONS: &[Annotation] = &[
-    Annotation { name: WEIGHT, kind: Kind::Pod, version: 1, validate: weight },
-    Annotation { name: PRIORITY, kind: Kind::Pod, version: 20, validate: priority },
-    Annotation { name: SLOW_START, kind: Kind::Service, version: 1, validate: slow_start },
-    Annotation { name: SCHEDULER, kind: Kind::Service, version: 1, validate: scheduler },
-    Annotation { name: OUTLIER_EJECTION, kind: Kind::Service, version: 10, validate: boolean },
-    Annotation { name: CLOSE_ON_UNREADY, kind: Kind::Service, version: 16, validate: boolean },
-    Annotation { name: LOAD_BALANCER_IPS, kind: Kind::Service, version: 10, validate: load_balancer_ips },
-    Annotation { name: ADDRESS_POOL, kind: Kind::Service, version: 10, validate: pool_name },
-    Annotation { name: ALLOW_SHARED_IP, kind: Kind::Service, version: 10, validate: sharing_key },
-    Annotation { name: PATH_PROBES, kind: Kind::Service, version: 18, validate: boolean },
-    Annotation { name: ACTIVE_ENDPOINTS, kind: Kind::Service, version: 20, validate: active_endpoints },
-    Annotation { name: PREFERRED_NODES, kind: Kind::Service, version: 20, validate: node_list },
-    Annotation { name: MOVE_TO, kind: Kind::Service, version: 20, validate: optional_node },
-    Annotation { name: CONNECTION_RETRIES, kind: Kind::Service, version: 22, validate: boolean },
-    Annotation { name: WAIT_FOR_ENDPOINT, kind: Kind::Service, version: 22, validate: wait },
-    Annotation { name: DRAIN, kind: Kind::Node, version: 1, validate: drain },
-    Annotation { name: FAILOVER_PATIENCE, kind: Kind::Namespace, version: 18, validate: patience },
-    Annotation { name: POLICY_MODE, kind: Kind::Namespace, version: 19, validate: policy_mode },
-    Annotation { name: POLICY_AUDIT, kind: Kind::Namespace, version: 19, validate: boolean },
+/// All annotations. An error lists the supported ones in this order.
+pub const ANNOTATIONS: &[Annotation] = &[
+    Annotation {
+        name: WEIGHT,
+        kind: Kind::Pod,
+        version: 1,
+        validate: weight,
+        description: "Its share of new connections, 1 by default. With 0, it gets none but keeps those that it has.",
+    },
+    Annotation {
+        name: PRIORITY,
+        kind: Kind::Pod,
+        version: 20,
+        validate: priority,
+        description: "Its tier, 0 by default. Only the highest tier that has a ready endpoint gets new connections.",
+    },
+    Annotation {
+        name: SLOW_START,
+        kind: Kind::Service,
+        version: 1,
+        validate: slow_start,
+        description: "The time over which a newly ready endpoint ramps up to its full share.",
+    },
+    Annotation {
+        name: SCHEDULER,
+        kind: Kind::Service,
+        version: 1,
+        validate: scheduler,
+        description: "The load-balancing algorithm, by its IPVS name. A node ignores one that its data plane lacks.",
+    },
+    Annotation {
+        name: OUTLIER_EJECTION,
+        kind: Kind::Service,
+        version: 10,
+        validate: boolean,
+        description: "`false` stops nodes from ejecting endpoints to which their connections fail.",
+    },
+    Annotation {
+        name: CLOSE_ON_UNREADY,
+        kind: Kind::Service,
+        version: 16,
+        validate: boolean,
+        description: "`true` resets the TCP connections to an endpoint that is no longer ready or in the Service.",
+    },
+    Annotation {
+        name: LOAD_BALANCER_IPS,
+        kind: Kind::Service,
+        version: 10,
+        validate: load_balancer_ips,
+        description: "The LoadBalancer addresses to request from a pool. It overrides `spec.loadBalancerIP`.",
+    },
+    Annotation {
+        name: ADDRESS_POOL,
+        kind: Kind::Service,
+        version: 10,
+        validate: pool_name,
+        description: "The pool from which the Service gets its LoadBalancer addresses.",
+    },
+    Annotation {
+        name: ALLOW_SHARED_IP,
+        kind: Kind::Service,
+        version: 10,
+        validate: sharing_key,
+        description: "Services of one namespace with the same key and distinct ports may share an address.",
+    },
+    Annotation {
+        name: PATH_PROBES,
+        kind: Kind::Service,
+        version: 18,
+        validate: boolean,
+        description: "`false` stops the probes of the Service's paths, and keeps its endpoints out of host checks.",
+    },
+    Annotation {
+        name: ACTIVE_ENDPOINTS,
+        kind: Kind::Service,
+        version: 20,
+        validate: active_endpoints,
+        description: "Which ready endpoints get new connections: the highest `tier` (the default), `one` or `all`.",
+    },
+    Annotation {
+        name: PREFERRED_NODES,
+        kind: Kind::Service,
+        version: 20,
+        validate: node_list,
+        description: "The nodes that get the Service's LoadBalancer addresses first, in order.",
+    },
+    Annotation {
+        name: MOVE_TO,
+        kind: Kind::Service,
+        version: 20,
+        validate: optional_node,
+        description: "Moves its LoadBalancer addresses to this node, or to the preferred one if empty. Not stored.",
+    },
+    Annotation {
+        name: CONNECTION_RETRIES,
+        kind: Kind::Service,
+        version: 22,
+        validate: boolean,
+        description: "`false` stops retries of refused connections. The default is the value of `outlier-ejection`.",
+    },
+    Annotation {
+        name: WAIT_FOR_ENDPOINT,
+        kind: Kind::Service,
+        version: 22,
+        validate: wait,
+        description: "How long new TCP connections wait while no endpoint works.",
+    },
+    Annotation {
+        name: DRAIN,
+        kind: Kind::Node,
+        version: 1,
+        validate: drain,
+        description: "The node's endpoints keep their connections, and get no new ones while others are ready.",
+    },
+    Annotation {
+        name: FAILOVER_PATIENCE,
+        kind: Kind::Namespace,
+        version: 18,
+        validate: patience,
+        description: "On `kube-system` only: how much later a silent host or endpoint counts as failed.",
+    },
+    Annotation {
+        name: POLICY_MODE,
+        kind: Kind::Namespace,
+        version: 19,
+        validate: policy_mode,
+        description: "On `kube-system` only: what nodes do with NetworkPolicies. The default is `off`.",
+    },
+    Annotation {
+        name: POLICY_AUDIT,
+        kind: Kind::Namespace,
+        version: 19,
+        validate: boolean,
+        description: "`true` keeps the namespace's NetworkPolicies in audit mode while the cluster enforces them.",
+    },
 ];
 
 pub(super) fn of_kind(kind: Kind) -> impl Iterator<Item = &'static Annotation> {
