@@ -63,10 +63,6 @@ impl State {
         let (mut chosen, mut spare) = (Vec::new(), Vec::new());
         for object in self.pods_on_node(node).take(MAX_EXAMINED_PODS) {
             let Some(pod) = object.as_pod().filter(|_| chosen.len() < limit) else { break };
-            // An answer from another machine says nothing about this node's host.
-            if crate::outside_machines::is_outside(self, pod) {
-                continue;
-            }
             let mut endpoints = self.tcp_endpoints_of(pod, self.node(node));
             endpoints.retain(|endpoint| !chosen.contains(endpoint));
             chosen.extend(endpoints.first().copied());
