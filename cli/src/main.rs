@@ -72,6 +72,10 @@ fn main() -> ExitCode {
         ErrorKind::DisplayHelp | ErrorKind::DisplayHelpOnMissingArgumentOrSubcommand => {
             help::layout::apply(command_tree()).try_get_matches()
         }
+        // clap takes a variable such as FAIRLEAD_SERVER for an argument, and would then not show the first screen.
+        ErrorKind::MissingSubcommand if arguments.is_empty() => {
+            help::layout::apply(command_tree()).mut_args(|flag| flag.env(None::<&str>)).try_get_matches()
+        }
         _ => Err(error),
     });
     let name = matches.as_ref().ok().and_then(|matches| matches.subcommand_name()).unwrap_or_default().to_owned();
