@@ -21,6 +21,8 @@ render_manual() {
       [[ $link == *.md || ! -f $link ]] || cp --parents "$link" "$work/src"
     done < <(grep -oP '\]\(\K[^)#:]+(?=[)#])' "$page")
   done < <(grep -oP '\]\(\K[^)]+' "$work/src/SUMMARY.md")
+  # In the book, the table of contents is the sidebar and no page.
+  sed -i -E 's|\[([^]]+)\]\(docs/SUMMARY\.md\)|\1|' "$work/src/README.md"
   cp .config/book.toml "$work"
   MDBOOK_LOG=warn "$mdbook" build --dest-dir "$target/manual" "$work" 2>&1 | tee "$work/warnings"
   [ ! -s "$work/warnings" ]
