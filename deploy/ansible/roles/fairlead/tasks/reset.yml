@@ -149,6 +149,12 @@
     state: absent
   loop: "{{ fairlead_drains.files | map(attribute='path') }}"
 
+- name: Remove the directories of those links if they are empty
+  ansible.builtin.command:
+    argv: [rmdir, --ignore-fail-on-non-empty, "{{ item }}"]
+    removes: "{{ item }}"
+  loop: "{{ fairlead_drains.files | selectattr('islnk') | map(attribute='path') | map('dirname') | select('search', '[.]wants$') }}"
+
 - name: Remove files
   ansible.builtin.file:
     path: "{{ item }}"
