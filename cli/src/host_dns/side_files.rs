@@ -1,7 +1,7 @@
 //! Decides which files of other programs the upstreams follow. Pure.
 //!
-//! dhclient and NetworkManager record a lease's name servers even if they are told to leave `/etc/resolv.conf` alone. Such
-//! a side file counts only if it agreed with the name servers that the host used when its file was saved.
+//! dhclient and NetworkManager record a lease's name servers even if they are told to leave `/etc/resolv.conf` alone.
+//! Their records are the side files. One counts only if it listed the same name servers as the original did when saved.
 
 use super::render::SideFiles;
 use fairlead_server_dns::host_resolvers::resolv_conf::{ResolvConf, Server};

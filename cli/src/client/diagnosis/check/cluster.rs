@@ -98,7 +98,7 @@ fn check_servers(status: &StatusResponse, rechecks: &[StatusResponse]) -> Vec<Fi
     let members = &status.members;
     let highest_index = members.iter().map(|member| member.applied_index).max().unwrap_or(0);
     if let Some(better) = find_better_server(status).filter(|_| describe_missing_quorum(status).is_some()) {
-        // Whoever this server cannot reach may be healthy, and is probably the leader.
+        // The servers that this one cannot reach may be healthy, and probably include the leader.
         let text = format!("{} is cut off from the leader, and cannot examine the other servers", status.server);
         let hint = format!("run `fairlead check --server {}`, which asks {}", better.grpc_address, better.name);
         return vec![Finding::wrong(text, hint).with_topic(topic::MEMBERS)];
