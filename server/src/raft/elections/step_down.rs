@@ -1,14 +1,15 @@
-//! Makes a leader step down if its heartbeats arrive but its [entries do not](crate::raft::replication::progress).
+//! Makes a leader step down if its heartbeats arrive but its [entries do not](crate::raft::replication::progress), or if
+//! it is cut off: it keeps its quorum, but is not linked with one in both directions.
 //!
-//! It cannot transfer leadership, because no successor has its last entry. It falls silent instead, so the others hold
-//! an election. If that brings no new leader, it carries on.
+//! It cannot transfer leadership, because no successor has its last entry or can be dialled. It falls silent instead, so
+//! the others hold an election. If that brings no new leader, it carries on.
 
 use crate::raft::Consensus;
 use crate::raft::elections::drained::LEADERLESS_TIMEOUT;
 use crate::raft::replication::progress::{Blockage, Position, ReplicationProgress, is_quorum};
 use fairlead_proto::lock::MutexExt as _;
 use openraft::async_runtime::WatchReceiver as _;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -32,9 +33,19 @@ impl Consensus {
         }
     }
 
+    /// Returns whether another member is known to lead.
+    pub(in crate::raft) fn follows_another(&self) -> bool {
+        self.inner.leader.borrow().is_some_and(|leader| leader != self.inner.id)
+    }
+
+    /// Returns the voters: two sets during a membership change, and otherwise one.
+    pub(in crate::raft) fn voter_sets(&self) -> Vec<BTreeSet<u64>> {
+        self.inner.raft.metrics().borrow_watched().membership_config.membership().get_joint_config().to_vec()
+    }
+
     /// Adds the followers' current positions to `progress`.
     pub(in crate::raft) fn observe_replication(&self, progress: &mut ReplicationProgress, elapsed: Duration) {
-        if self.inner.leader.borrow().is_some_and(|leader| leader != self.inner.id) {
+        if self.follows_another() {
             *progress = ReplicationProgress::default();
             return;
         }
@@ -45,9 +56,8 @@ impl Consensus {
             if responds && id != self.inner.id {
                 let transfer_steps =
                     self.inner.peers.data_connection(id).map_or(0, |data| data.traffic.resumed_writes());
-                let misses_pings = !self.inner.peers.answers_pings(id);
                 let (matched, has_slow_disk) = (matched.map(|entry| entry.index), self.is_member_slow(id));
-                responding.insert(id, Position { matched, transfer_steps, misses_pings, has_slow_disk });
+                responding.insert(id, Position { matched, transfer_steps, has_slow_disk });
             }
         }
         progress.observe(&responding, metrics.last_log_index, elapsed);
@@ -55,8 +65,7 @@ impl Consensus {
 
     /// Returns what has kept this leader from committing for `limit`, if anything has.
     pub(in crate::raft) fn blockage(&self, progress: &ReplicationProgress, limit: Duration) -> Option<Blockage> {
-        let stored = self.inner.raft.metrics().borrow_watched().membership_config.clone();
-        progress.blockage(self.inner.id, stored.membership().get_joint_config(), limit)
+        progress.blockage(self.inner.id, &self.voter_sets(), limit)
     }
 
     /// Returns whether the other voters are a quorum, without those whose disks are too slow for an election.
@@ -73,7 +82,6 @@ impl Consensus {
 
     /// Stays silent until another member leads, or has had the time to get elected.
     pub(in crate::raft) async fn step_down(&self) {
-        tracing::warn!("this leader's heartbeats reach a quorum, but its writes do not; stepping down");
         *self.inner.failover.held_back_until.locked() = Some(Instant::now() + HOLD_BACK);
         self.update_election_eligibility();
         let peers = &self.inner.peers;

@@ -1,11 +1,13 @@
 //! Acts on broken [links](super::links): raises the `peer-link` alarm on the member that cannot dial or replicate, and
-//! moves leadership away from a member that voters cannot dial, or that cannot commit.
+//! moves leadership away from a member that voters cannot dial, that is cut off, or that cannot commit.
 
 use crate::raft::Consensus;
 use crate::raft::peers::links::{BrokenChecks, Link, Links};
 use crate::raft::replication::progress::{Blockage, ReplicationProgress};
 use crate::runtime::beat;
-use fairlead_proto::internal::v1::PingResponse;
+use fairlead_proto::internal::v1::peer_health_client::PeerHealthClient;
+use fairlead_proto::internal::v1::{PingRequest, PingResponse};
+use std::time::Duration;
 
 /// Number of checks per [link timeout](crate::raft::Timing::link_timeout).
 const CHECKS_PER_TIMEOUT: u32 = 20;
@@ -14,10 +16,13 @@ impl Consensus {
     /// Returns what this member tells the members that ping it.
     pub(in crate::raft) fn link_report(&self) -> PingResponse {
         let (reachable, unreachable) = self.inner.peers.reachability();
+        let links = self.inner.peers.links();
+        let linked = reachable.iter().copied().filter(|id| links.reaches(*id, self.inner.id)).collect();
         let health = self.health();
         PingResponse {
             reachable,
             unreachable,
+            linked,
             state: health.state().into(),
             disk_slow: health.is_disk_slow(),
             disk_stalled: self.is_stalled(),
@@ -44,7 +49,7 @@ impl Consensus {
 
     /// Returns whether member `id` reported a slow or stalled disk in its last response to a ping.
     pub(in crate::raft) fn is_member_slow(&self, id: u64) -> bool {
-        self.links().reports.get(&id).is_some_and(|report| report.disk_slow || report.disk_stalled)
+        self.links().has_slow_disk(id)
     }
 
     /// Returns whether every member answered its last ping.
@@ -62,6 +67,7 @@ impl Consensus {
     pub(in crate::raft) async fn watch_links(&self) {
         let mut checks = BrokenChecks::default();
         let mut progress = ReplicationProgress::default();
+        let mut cut_off_for = Duration::ZERO;
         let timing = self.timing();
         let period = timing.link_timeout() / CHECKS_PER_TIMEOUT;
         loop {
@@ -74,9 +80,17 @@ impl Consensus {
                 self.blockage(&progress, timing.link_timeout()).map(|blockage| self.describe_blockage(&blockage));
             self.alarms().set("peer-link", stalled.or_else(|| self.describe_outbound(&broken)));
 
-            if self.blockage(&progress, timing.step_down_timeout()).is_some_and(|blockage| blockage.can_be_replaced) {
+            if self.follows_another() || !links.is_cut_off(&self.voter_sets()) {
+                cut_off_for = Duration::ZERO;
+            } else if self.is_leader_with_quorum(timing.rpc_timeout()) {
+                // A leader without a quorum is replaced by an ordinary election.
+                cut_off_for += period;
+            }
+            if let Some(reason) = self.reason_to_step_down(&progress, cut_off_for).await {
+                tracing::warn!("{reason}; stepping down");
                 self.step_down().await;
                 progress = ReplicationProgress::default();
+                cut_off_for = Duration::ZERO;
                 continue;
             }
             // A successor needs the last entry.
@@ -97,6 +111,42 @@ impl Consensus {
                 }
             }
         }
+    }
+
+    /// Returns why this leader should step down, if its fault has lasted and the others could do better.
+    async fn reason_to_step_down(&self, progress: &ReplicationProgress, cut_off_for: Duration) -> Option<&'static str> {
+        let limit = self.timing().step_down_timeout();
+        if self.blockage(progress, limit).is_some_and(|blockage| blockage.can_be_replaced) {
+            return Some("this leader's heartbeats reach a quorum, but its writes do not");
+        }
+        if cut_off_for >= limit && self.links_including_data_connections().await.can_be_replaced(&self.voter_sets()) {
+            return Some(
+                "the links between this leader and a quorum are broken, but the other members reach each other",
+            );
+        }
+        None
+    }
+
+    /// Returns the links, with the reports of the followers that acknowledge entries but answer no ping.
+    ///
+    /// Such a follower is left with one old data connection, because the handshake of a new one has large packets.
+    async fn links_including_data_connections(&self) -> Links {
+        let mut links = self.links();
+        let mut followers = self.inner.peers.other_ids();
+        followers.retain(|id| !links.reports.contains_key(id));
+        followers.retain(|id| self.has_responded_within(*id, self.timing().rpc_timeout()));
+        let ask = async |id: u64| Some((id, self.ping_on_data_connection(id).await?));
+        let reports = futures::future::join_all(followers.into_iter().map(ask)).await;
+        links.reports.extend(reports.into_iter().flatten());
+        links
+    }
+
+    async fn ping_on_data_connection(&self, id: u64) -> Option<PingResponse> {
+        let peers = &self.inner.peers;
+        let mut client = PeerHealthClient::new(peers.data_connection(id)?.channel);
+        let request = PingRequest { header: Some(peers.header(id)), ..PingRequest::default() };
+        let response = tokio::time::timeout(self.timing().election_timeout(), client.ping(request)).await.ok()?;
+        response.ok().map(tonic::Response::into_inner)
     }
 
     /// Names the links that hold up all writes, although heartbeats pass.

@@ -3,6 +3,7 @@
 //! A link is one member's ability to open connections to another. A firewall can break it in one direction only, and
 //! Raft does not notice that: a leader that can dial out keeps its quorum, although nobody can forward a write to it.
 
+use crate::raft::replication::progress::is_quorum;
 use fairlead_proto::internal::v1::PingResponse;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -31,14 +32,52 @@ impl Links {
         failing.filter(|(from, to)| [*from, *to].contains(&self.own_id) && is_running(*to)).collect()
     }
 
+    /// Returns whether `from` has reported that it reaches `to`.
+    pub(in crate::raft) fn reaches(&self, from: u64, to: u64) -> bool {
+        self.reports.get(&from).is_some_and(|report| report.reachable.contains(&to))
+    }
+
+    /// Returns whether member `id` has reported a slow or stalled disk.
+    pub(in crate::raft) fn has_slow_disk(&self, id: u64) -> bool {
+        self.reports.get(&id).is_some_and(|report| report.disk_slow || report.disk_stalled)
+    }
+
+    /// Returns `id` and the members that are known to be linked with it in both directions.
+    fn linked_with(&self, id: u64) -> BTreeSet<u64> {
+        let mut linked = BTreeSet::from([id]);
+        let Some(report) = self.reports.get(&id) else { return linked };
+        for other in &report.reachable {
+            // What `id` has heard from the other member is older than that member's own report.
+            let has_own_report = self.reports.contains_key(other);
+            let reaches_back = if has_own_report { self.reaches(*other, id) } else { report.linked.contains(other) };
+            if reaches_back {
+                linked.insert(*other);
+            }
+        }
+        linked
+    }
+
+    /// Returns whether this member is linked in both directions with too few voters for a quorum.
+    pub(in crate::raft) fn is_cut_off(&self, voter_sets: &[BTreeSet<u64>]) -> bool {
+        !is_quorum(voter_sets, &self.linked_with(self.own_id))
+    }
+
+    /// Returns whether another voter is linked with a quorum that could elect it. That excludes the members with slow
+    /// disks, and this one, which would not vote for a shorter log.
+    pub(in crate::raft) fn can_be_replaced(&self, voter_sets: &[BTreeSet<u64>]) -> bool {
+        let can_vote = |id: &u64| *id != self.own_id && !self.has_slow_disk(*id);
+        let mut candidates = voter_sets.iter().flatten().copied().filter(can_vote);
+        candidates.any(|candidate| {
+            let electorate = self.linked_with(candidate).into_iter().filter(can_vote).collect();
+            is_quorum(voter_sets, &electorate)
+        })
+    }
+
     /// Returns the voter that would be linked to the most voters as the leader, if that is more than this member is.
     ///
     /// An unknown link counts as broken. Each hand-over is therefore a real improvement, and none is ever reversed.
     pub(in crate::raft) fn better_leader(&self, voters: &BTreeSet<u64>) -> Option<u64> {
-        let reaches = |from: u64, to: u64| self.reports.get(&from).is_some_and(|report| report.reachable.contains(&to));
-        let linked = |id: u64| {
-            voters.iter().filter(|other| **other == id || (reaches(id, **other) && reaches(**other, id))).count()
-        };
+        let linked = |id: u64| self.linked_with(id).intersection(voters).count();
         let may_lead = |id: &u64| self.reports.get(id).is_some_and(|report| report.may_lead);
         let best = voters.iter().copied().filter(may_lead).max_by_key(|id| linked(*id))?;
         (linked(best) > linked(self.own_id).max(voters.len() / 2)).then_some(best)
@@ -67,8 +106,10 @@ mod tests {
     fn view(own_id: u64, size: u64, broken: &[Link]) -> Links {
         let works = |from: u64, to: u64| !broken.contains(&(from, to));
         let report = |from: u64| {
-            let (reachable, unreachable) = (1..=size).filter(|to| *to != from).partition(|to| works(from, *to));
-            (from, PingResponse { reachable, unreachable, may_lead: true, ..PingResponse::default() })
+            let (reachable, unreachable): (Vec<_>, _) =
+                (1..=size).filter(|to| *to != from).partition(|to| works(from, *to));
+            let linked = reachable.iter().copied().filter(|to| works(*to, from)).collect();
+            (from, PingResponse { reachable, unreachable, linked, may_lead: true, ..PingResponse::default() })
         };
         Links {
             own_id,
@@ -79,6 +120,14 @@ mod tests {
 
     fn better_leader(own_id: u64, size: u64, broken: &[Link]) -> Option<u64> {
         view(own_id, size, broken).better_leader(&(1..=size).collect())
+    }
+
+    /// Returns every combination of broken links between the members `1..=size`.
+    fn all_faults(size: u64) -> impl Iterator<Item = Vec<Link>> {
+        let pairs = (1..=size).flat_map(|from| (1..=size).map(move |to| (from, to)));
+        let links: Vec<Link> = pairs.filter(|(from, to)| from != to).collect();
+        (0..1_u32 << links.len())
+            .map(move |mask| (0..links.len()).filter(|bit| (mask >> bit) & 1 == 1).map(|bit| links[bit]).collect())
     }
 
     #[test]
@@ -113,12 +162,42 @@ mod tests {
 
     #[test]
     fn leadership_settles_whichever_links_are_broken() {
-        let all: Vec<Link> = (1..=4).flat_map(|a| (1..=4).map(move |b| (a, b))).filter(|(a, b)| a != b).collect();
-        for mask in 0..1_u32 << all.len() {
-            let broken: Vec<Link> = (0..all.len()).filter(|bit| (mask >> bit) & 1 == 1).map(|bit| all[bit]).collect();
+        for broken in all_faults(4) {
             let leaders = std::iter::successors(Some(1), |leader| better_leader(*leader, 4, &broken));
             assert!(leaders.take(4).count() < 4, "{broken:?}");
         }
+    }
+
+    #[test]
+    fn cut_off_leader_gives_way_exactly_if_the_others_are_linked() {
+        let voters = [BTreeSet::from([1, 2, 3])];
+        for broken in all_faults(3) {
+            let is_linked = |a, b| !broken.contains(&(a, b)) && !broken.contains(&(b, a));
+            let links = view(1, 3, &broken);
+            let is_cut_off = !is_linked(1, 2) && !is_linked(1, 3);
+            assert_eq!(links.is_cut_off(&voters), is_cut_off, "{broken:?}");
+            let has_a_report = links.reports.len() > 1;
+            let others_do_better = has_a_report && is_linked(2, 3);
+            assert_eq!(links.can_be_replaced(&voters), others_do_better, "{broken:?}");
+            if is_cut_off {
+                assert_eq!(links.better_leader(&voters[0]).is_some(), others_do_better, "{broken:?}");
+            }
+        }
+    }
+
+    #[test]
+    fn members_of_older_releases_are_linked_by_both_their_reports() {
+        let mut links = view(1, 3, &[(2, 1), (3, 1)]);
+        links.reports.values_mut().for_each(|report| report.linked.clear());
+        assert!(links.can_be_replaced(&[[1, 2, 3].into()]));
+    }
+
+    #[test]
+    fn slow_disks_and_learners_replace_no_leader() {
+        let mut links = view(1, 3, &[(2, 1), (3, 1)]);
+        assert!(!links.can_be_replaced(&[[1, 2].into()]));
+        links.reports.get_mut(&3).unwrap().disk_slow = true;
+        assert!(!links.can_be_replaced(&[[1, 2, 3].into()]));
     }
 
     #[test]

@@ -2,9 +2,6 @@
 //!
 //! A follower is *stuck* while it answers heartbeats and lacks entries, but neither acknowledges one nor receives a part
 //! of one. On a slow link it keeps receiving, so it is never stuck for long.
-//!
-//! A follower that acknowledges entries but answers no ping is stuck too. The leader is then left with one old connection,
-//! which carries neither reads nor a hand-over, because the handshake of a new one has large packets.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -16,7 +13,6 @@ pub(in crate::raft) struct Position {
     pub(in crate::raft) matched: Option<u64>,
     /// Grows while it receives a large transfer. A new connection starts at zero.
     pub(in crate::raft) transfer_steps: usize,
-    pub(in crate::raft) misses_pings: bool,
     /// Its disk is too slow for an election, and would hold up any other leader's entries too.
     pub(in crate::raft) has_slow_disk: bool,
 }
@@ -58,8 +54,7 @@ impl ReplicationProgress {
             let position = Position { matched: seen.matched.or(follower.position.matched), ..*seen };
             let is_receiving = position.transfer_steps > follower.position.transfer_steps;
             let has_advanced = is_receiving || position.matched != follower.position.matched;
-            let lacks_entries = !has_advanced && position.matched < last_index;
-            let is_stuck = lacks_entries || position.misses_pings;
+            let is_stuck = !has_advanced && position.matched < last_index;
             follower.stuck_for = if is_stuck { follower.stuck_for + elapsed } else { Duration::ZERO };
             follower.position = position;
         }
@@ -137,13 +132,6 @@ mod tests {
         assert_eq!(first_blockage(&[slow, slow]), Some((8, false)));
         assert_eq!(first_blockage(&[slow, STUCK]), Some((8, false)));
         assert_eq!(first_blockage(&[slow, STUCK, STUCK, STUCK]), Some((8, true)));
-    }
-
-    #[test]
-    fn leader_that_cannot_open_connections_is_blocked() {
-        let unreachable: Behaviour = |second| Some(Position { misses_pings: true, ..CURRENT(second)? });
-        assert_eq!(first_blockage(&[unreachable, unreachable]), Some((7, true)));
-        assert_eq!(first_blockage(&[unreachable, CURRENT]), None);
     }
 
     #[test]

@@ -1,16 +1,28 @@
-//! Tests a member whose peer port is closed to inbound traffic, while it can still dial out.
+//! Tests a leader that keeps its quorum, although some of its links are broken.
 
 use super::*;
 use std::net::SocketAddr;
 use tokio::net::{TcpListener, TcpStream};
 
-/// Returns an address that leads to `target` while `is_open`. Otherwise it drops all connections.
-async fn firewall(target: SocketAddr, is_open: watch::Receiver<bool>) -> String {
+/// Which connections a member's peer port lets through.
+#[derive(Clone, Copy, PartialEq)]
+enum Port {
+    Open,
+    /// As after a wrong MTU, when no TLS handshake passes.
+    EstablishedOnly,
+    Closed,
+}
+
+/// Returns an address that leads to `target`, as far as `port` allows.
+async fn firewall(target: SocketAddr, port: watch::Receiver<Port>) -> String {
     let listener = TcpListener::bind(free_address()).await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
-            let mut is_open = is_open.clone();
+            if *port.borrow() != Port::Open {
+                continue;
+            }
+            let mut port = port.clone();
             tokio::spawn(async move {
                 let forward = async {
                     let mut server = TcpStream::connect(target).await?;
@@ -19,7 +31,7 @@ async fn firewall(target: SocketAddr, is_open: watch::Receiver<bool>) -> String 
                 };
                 tokio::select! {
                     biased;
-                    _ = is_open.wait_for(|is_open| !is_open) => {}
+                    _ = port.wait_for(|port| *port == Port::Closed) => {}
                     _ = forward => {}
                 }
             });
@@ -36,42 +48,122 @@ pub(super) async fn eventually(description: &str, condition: impl Fn() -> bool) 
     }
 }
 
+/// Three members, each behind a firewall.
+struct Cluster {
+    members: Vec<Consensus>,
+    ports: Vec<watch::Sender<Port>>,
+    /// Each member's name and peer address.
+    list: Vec<(String, String)>,
+    _dirs: Vec<tempfile::TempDir>,
+}
+
+impl Cluster {
+    async fn start() -> Self {
+        let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
+        let addresses: Vec<_> = (0..3).map(|_| free_address()).collect();
+        let ports: Vec<_> = (0..3).map(|_| watch::Sender::new(Port::Open)).collect();
+        let mut list = Vec::new();
+        for (index, (address, port)) in addresses.iter().zip(&ports).enumerate() {
+            list.push((format!("n{index}"), firewall(*address, port.subscribe()).await));
+        }
+        let starting = (0..3).map(|index| {
+            let config = ConsensusConfig {
+                name: format!("n{index}"),
+                data_dir: dirs[index].path().to_owned(),
+                listen_peer: addresses[index],
+                initial_cluster: list.clone(),
+                ..ConsensusConfig::default()
+            };
+            Consensus::start(config, Arc::new(StubPeerApi))
+        });
+        let members: Vec<_> = futures::future::join_all(starting).await.into_iter().map(Result::unwrap).collect();
+        eventually("all members have registered", || members[0].local_snapshot().state.members().count() == 3).await;
+        let is_linked = |member: &Consensus| member.link_report().reachable.len() == 2;
+        eventually("all members are linked", || members.iter().all(is_linked)).await;
+        let cluster = Self { members, ports, list, _dirs: dirs };
+        eventually("a leader", || cluster.leader().is_some()).await;
+        cluster
+    }
+
+    fn leader(&self) -> Option<usize> {
+        self.members.iter().position(|member| member.is_leader_with_quorum(Duration::from_secs(1)))
+    }
+
+    /// Returns the leader and then its followers.
+    fn roles(&self) -> [usize; 3] {
+        let leader = self.leader().unwrap();
+        [leader, (leader + 1) % 3, (leader + 2) % 3]
+    }
+
+    fn end_control_connection(&self, from: usize, to: usize) {
+        self.members[from].inner.peers.control_connection(self.members[to].inner.id).unwrap().retired.cancel();
+    }
+
+    fn end_data_connection(&self, from: usize, to: usize) {
+        self.members[from].inner.peers.data_connection(self.members[to].inner.id).unwrap().retired.cancel();
+    }
+
+    /// Keeps writing to `old`, because entries renew its lease even without heartbeats, until another member leads.
+    async fn wait_for_successor(&self, old: usize) {
+        let keep_writing = async {
+            loop {
+                let write = self.members[old].propose(stamp(set_member_command("busy"), None));
+                let _ = tokio::time::timeout(Duration::from_secs(1), write).await;
+                tokio::time::sleep(Duration::from_millis(50)).await;
+            }
+        };
+        tokio::select! {
+            () = eventually("another leader", || self.leader().is_some_and(|leader| leader != old)) => {}
+            never = keep_writing => never,
+        }
+    }
+
+    async fn shut_down(self) {
+        for member in &self.members {
+            member.shutdown().await;
+        }
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 4)]
 async fn leader_with_a_closed_port_steps_down_and_the_links_are_named() {
-    let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
-    let addresses: Vec<_> = (0..3).map(|_| free_address()).collect();
-    let ports: Vec<_> = (0..3).map(|_| watch::Sender::new(true)).collect();
-    let mut list = Vec::new();
-    for (index, (address, port)) in addresses.iter().zip(&ports).enumerate() {
-        list.push((format!("n{index}"), firewall(*address, port.subscribe()).await));
-    }
-    let starting = (0..3).map(|index| {
-        let config = ConsensusConfig {
-            name: format!("n{index}"),
-            data_dir: dirs[index].path().to_owned(),
-            listen_peer: addresses[index],
-            initial_cluster: list.clone(),
-            ..ConsensusConfig::default()
-        };
-        Consensus::start(config, Arc::new(StubPeerApi))
-    });
-    let members: Vec<_> = futures::future::join_all(starting).await.into_iter().map(Result::unwrap).collect();
-    eventually("all members have registered", || members[0].local_snapshot().state.members().count() == 3).await;
-    let leader = || members.iter().position(|member| member.is_leader_with_quorum(Duration::from_secs(1)));
-    eventually("a leader", || leader().is_some()).await;
-    let closed = leader().unwrap();
-    ports[closed].send_replace(false);
-    eventually("another leader", || leader().is_some_and(|leader| leader != closed)).await;
-    for index in (0..3).filter(|index| *index != closed) {
-        let link = format!("n{index} cannot reach the running member n{closed} at {}", list[closed].1);
+    let cluster = Cluster::start().await;
+    let members = &cluster.members;
+    let [closed, followers @ ..] = cluster.roles();
+    cluster.ports[closed].send_replace(Port::Closed);
+    eventually("another leader", || cluster.leader().is_some_and(|leader| leader != closed)).await;
+    for index in followers {
+        let link = format!("n{index} cannot reach the running member n{closed} at {}", cluster.list[closed].1);
         eventually(&link, || members[index].alarms().list().iter().any(|alarm| alarm.starts_with(&link))).await;
         members[index].propose(stamp(set_member_command(&format!("through-{index}")), None)).await.unwrap();
     }
-    assert_ne!(leader(), Some(closed));
-    ports[closed].send_replace(true);
+    assert_ne!(cluster.leader(), Some(closed));
+    cluster.ports[closed].send_replace(Port::Open);
     eventually("the alarms clear", || members.iter().all(|member| member.alarms().list().is_empty())).await;
     eventually("the member catches up", || members[closed].local_snapshot().state.members().count() == 5).await;
-    for member in &members {
-        member.shutdown().await;
+    cluster.shut_down().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn leader_with_a_closed_port_gives_way_although_one_follower_answers_no_ping() {
+    let cluster = Cluster::start().await;
+    let [leader, silent, _] = cluster.roles();
+    cluster.ports[leader].send_replace(Port::Closed);
+    cluster.ports[silent].send_replace(Port::EstablishedOnly);
+    cluster.end_control_connection(leader, silent);
+    cluster.wait_for_successor(leader).await;
+    cluster.shut_down().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 4)]
+async fn leader_that_is_left_with_one_data_connection_steps_down() {
+    let cluster = Cluster::start().await;
+    let [leader, lost, kept] = cluster.roles();
+    for follower in [lost, kept] {
+        cluster.ports[follower].send_replace(Port::EstablishedOnly);
+        cluster.end_control_connection(leader, follower);
     }
+    cluster.end_data_connection(leader, lost);
+    cluster.wait_for_successor(leader).await;
+    cluster.shut_down().await;
 }
