@@ -12,7 +12,8 @@ ROUTED = Subnet("10.104.0.0/13", "fd00:96::8000/113")
 COVERING = Subnet("10.0.0.0/8", "fd00::/16")
 RESOLVER = {4: "10.97.0.53", 6: "fd00:96::5353"}
 REMOTE_CLIENT = {4: "10.98.0.7", 6: "fd00:96::7007"}
-LATER = Subnet("10.101.0.0/24", "fd00:96::200/120")
+# One more than the standard Services have ClusterIPs.
+SPARE_NETWORKS = [Subnet(f"10.10{number}.0.0/24", f"fd00:96::{number}00/120") for number in range(2, 7)]
 
 
 def unnamed(names, result):
@@ -93,12 +94,19 @@ def overlap_routed(case):
     case.expect_working("with a covering route", paths + case.paths(covered, "remote"))
 
 
+def network_without_services(case):
+    """ClusterIPs are allocated at random, so any fixed network would sometimes cover one."""
+    allocated = [*case.local.cluster_ip.values(), *case.remote.cluster_ip.values()]
+    return next(network for network in SPARE_NETWORKS if not any(address in network for address in allocated))
+
+
 @profile("overlap-later", "a new network covers an existing ClusterIP")
 def overlap_later(case):
     case.build()
     case.start(case.ordinary_flows())
     paths = case.standard_services()
-    taken = LATER[80]
+    later = network_without_services(case)
+    taken = later[80]
     (shadowed,) = case.cluster.create_services(
         "shadowed", selector={"app": "remote"}, clusterIP=taken[4], clusterIPs=list(taken.values())
     )
@@ -106,14 +114,14 @@ def overlap_later(case):
 
     neighbour = Host.create("neighbour")
     case.n1.connect("eth2", neighbour, "eth0")
-    own = case.n1.add_address("eth2", LATER, 1)
-    neighbour.add_address("eth0", LATER, 2)
-    neighbour.add_address("eth0", LATER, 80)
+    own = case.n1.add_address("eth2", later, 1)
+    neighbour.add_address("eth0", later, 2)
+    neighbour.add_address("eth0", later, 80)
     serve(neighbour, SERVICE_PORT, "neighbour")
     unrelated = [
-        *flows("to the new network", case.n1, LATER[2], SERVICE_PORT, "neighbour"),
+        *flows("to the new network", case.n1, later[2], SERVICE_PORT, "neighbour"),
         *flows("to the neighbour that has the ClusterIP", case.n1, taken, SERVICE_PORT, "neighbour"),
-        *flows("from the new network", neighbour, own, SSH_PORT, "n1", sources=LATER[2]),
+        *flows("from the new network", neighbour, own, SSH_PORT, "n1", sources=later[2]),
     ]
     if case.expect_traffic("the new network is reachable", unrelated):
         case.record_unrelated(unrelated)
@@ -121,5 +129,5 @@ def overlap_later(case):
     case.expect_exit("why exits 0 for a Service outside the network", 0, "why", "remote")
     case.cluster.cli("delete", "service", "shadowed")
     case.expect_working("after the Service is deleted", paths)
-    expect_named(case, LATER.cidr.values())
-    expect_reserved(case, LATER)
+    expect_named(case, later.cidr.values())
+    expect_reserved(case, later)
