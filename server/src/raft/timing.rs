@@ -111,8 +111,8 @@ impl Timing {
         self.link_timeout() * 3 / 4
     }
 
-    /// Returns how long a leader may be cut off, or its entries make no progress, before it steps down. A hand-over has
-    /// been tried by then, and a stream of small entries on a new connection.
+    /// Returns how long a leader's links or entries may fail before it steps down. A hand-over has been tried by then,
+    /// and a stream of small entries on a new connection.
     pub(super) fn step_down_timeout(self) -> Duration {
         8 * self.election_timeout.max(Duration::from_secs(1))
     }

@@ -1,5 +1,5 @@
 //! Makes a leader step down if its heartbeats arrive but its [entries do not](crate::raft::replication::progress), or if
-//! it is cut off: it keeps its quorum, but is not linked with one in both directions.
+//! it keeps its quorum although too few voters have working links to it in both directions.
 //!
 //! It cannot transfer leadership, because no successor has its last entry or can be dialled. It falls silent instead, so
 //! the others hold an election. If that brings no new leader, it carries on.
@@ -50,14 +50,15 @@ impl Consensus {
             return;
         }
         let metrics = self.inner.raft.metrics().borrow_watched().clone();
+        let links = self.inner.peers.links();
         let mut responding = BTreeMap::new();
         for (id, matched) in metrics.replication.unwrap_or_default() {
             let responds = self.has_responded_within(id, self.timing().rpc_timeout()) && !self.is_member_stalled(id);
             if responds && id != self.inner.id {
                 let transfer_steps =
                     self.inner.peers.data_connection(id).map_or(0, |data| data.traffic.resumed_writes());
-                let (matched, has_slow_disk) = (matched.map(|entry| entry.index), self.is_member_slow(id));
-                responding.insert(id, Position { matched, transfer_steps, has_slow_disk });
+                let matched = matched.map(|entry| entry.index);
+                responding.insert(id, Position { matched, transfer_steps, cannot_vote: !links.can_vote(id) });
             }
         }
         progress.observe(&responding, metrics.last_log_index, elapsed);

@@ -1,5 +1,5 @@
 //! Acts on broken [links](super::links): raises the `peer-link` alarm on the member that cannot dial or replicate, and
-//! moves leadership away from a member that voters cannot dial, that is cut off, or that cannot commit.
+//! moves leadership away from a member that has too few working links, or that cannot commit.
 
 use crate::raft::Consensus;
 use crate::raft::peers::links::{BrokenChecks, Link, Links};
@@ -17,7 +17,8 @@ impl Consensus {
     pub(in crate::raft) fn link_report(&self) -> PingResponse {
         let (reachable, unreachable) = self.inner.peers.reachability();
         let links = self.inner.peers.links();
-        let linked = reachable.iter().copied().filter(|id| links.reaches(*id, self.inner.id)).collect();
+        let is_linked = |id: &u64| links.reaches(*id, self.inner.id) && links.can_vote(*id);
+        let linked = reachable.iter().copied().filter(is_linked).collect();
         let health = self.health();
         PingResponse {
             reachable,
@@ -27,6 +28,7 @@ impl Consensus {
             disk_slow: health.is_disk_slow(),
             disk_stalled: self.is_stalled(),
             may_lead: self.may_lead(),
+            rejoining: self.is_rejoining(),
             ..PingResponse::default()
         }
     }
@@ -67,85 +69,85 @@ impl Consensus {
     pub(in crate::raft) async fn watch_links(&self) {
         let mut checks = BrokenChecks::default();
         let mut progress = ReplicationProgress::default();
-        let mut cut_off_for = Duration::ZERO;
+        // For how long this leader has lacked a linked quorum while another voter had one.
+        let mut replaceable_for = Duration::ZERO;
         let timing = self.timing();
         let period = timing.link_timeout() / CHECKS_PER_TIMEOUT;
         loop {
             beat::sleep(period).await;
             // Counting periods leaves out the time for which this process was paused.
             self.observe_replication(&mut progress, period);
-            let links = self.links();
+            let voter_sets = self.voter_sets();
+            let mut links = self.links();
+            if self.follows_another() || links.has_linked_quorum(&voter_sets) {
+                replaceable_for = Duration::ZERO;
+            } else if self.is_leader_with_quorum(timing.rpc_timeout()) {
+                // A leader that has lost its quorum too is replaced by an ordinary election.
+                self.add_reports_from_data_connections(&mut links, period + self.round_trip()).await;
+                if links.can_be_replaced(&voter_sets) {
+                    replaceable_for += period;
+                }
+            }
             let broken = checks.lasting(links.broken(), CHECKS_PER_TIMEOUT);
             let stalled =
                 self.blockage(&progress, timing.link_timeout()).map(|blockage| self.describe_blockage(&blockage));
             self.alarms().set("peer-link", stalled.or_else(|| self.describe_outbound(&broken)));
 
-            if self.follows_another() || !links.is_cut_off(&self.voter_sets()) {
-                cut_off_for = Duration::ZERO;
-            } else if self.is_leader_with_quorum(timing.rpc_timeout()) {
-                // A leader without a quorum is replaced by an ordinary election.
-                cut_off_for += period;
-            }
-            if let Some(reason) = self.reason_to_step_down(&progress, cut_off_for).await {
+            if let Some(reason) = self.reason_to_step_down(&progress, replaceable_for) {
                 tracing::warn!("{reason}; stepping down");
                 self.step_down().await;
                 progress = ReplicationProgress::default();
-                cut_off_for = Duration::ZERO;
+                replaceable_for = Duration::ZERO;
                 continue;
             }
             // A successor needs the last entry.
             let can_transfer = self.blockage(&progress, timing.election_timeout()).is_none();
-            if can_transfer
-                && broken.iter().any(|(_, to)| *to == self.inner.id)
-                && self.is_leader_with_quorum(self.timing().election_timeout())
-                && let Some(successor) = links.better_leader(&self.status().voters)
-                && self.is_transfer_promising(successor)
-            {
-                tracing::warn!(
-                    successor,
-                    "other members cannot reach this leader's peer port; transferring leadership"
-                );
-                if let Err(error) = self.transfer_leadership(successor).await {
-                    // The successor may well lead by now, and be unable to tell this member.
-                    tracing::debug!(%error, "the leadership transfer was not confirmed");
-                }
+            if can_transfer && broken.iter().any(|(_, to)| *to == self.inner.id) {
+                self.transfer_to_better_leader().await;
             }
         }
     }
 
     /// Returns why this leader should step down, if its fault has lasted and the others could do better.
-    async fn reason_to_step_down(&self, progress: &ReplicationProgress, cut_off_for: Duration) -> Option<&'static str> {
+    fn reason_to_step_down(&self, progress: &ReplicationProgress, replaceable_for: Duration) -> Option<&'static str> {
         let limit = self.timing().step_down_timeout();
         if self.blockage(progress, limit).is_some_and(|blockage| blockage.can_be_replaced) {
             return Some("this leader's heartbeats reach a quorum, but its writes do not");
         }
-        if cut_off_for >= limit && self.links_including_data_connections().await.can_be_replaced(&self.voter_sets()) {
-            return Some(
-                "the links between this leader and a quorum are broken, but the other members reach each other",
-            );
-        }
-        None
+        (replaceable_for >= limit).then_some("this leader's links to a quorum are broken, but those of the others work")
     }
 
-    /// Returns the links, with the reports of the followers that acknowledge entries but answer no ping.
+    /// Hands over to a member that answers pings and has more working links, if there is one.
+    async fn transfer_to_better_leader(&self) {
+        if self.is_leader_with_quorum(self.timing().election_timeout())
+            && let Some(successor) = self.links().better_leader(&self.status().voters)
+            && self.is_transfer_promising(successor)
+        {
+            tracing::warn!(successor, "other members cannot reach this leader's peer port; transferring leadership");
+            if let Err(error) = self.transfer_leadership(successor).await {
+                // The successor may well lead by now, and be unable to tell this member.
+                tracing::debug!(%error, "the leadership transfer was not confirmed");
+            }
+        }
+    }
+
+    /// Adds the reports of the followers that acknowledge entries but answer no ping. Waits for at most `limit`.
     ///
     /// Such a follower is left with one old data connection, because the handshake of a new one has large packets.
-    async fn links_including_data_connections(&self) -> Links {
-        let mut links = self.links();
+    async fn add_reports_from_data_connections(&self, links: &mut Links, limit: Duration) {
         let mut followers = self.inner.peers.other_ids();
         followers.retain(|id| !links.reports.contains_key(id));
         followers.retain(|id| self.has_responded_within(*id, self.timing().rpc_timeout()));
-        let ask = async |id: u64| Some((id, self.ping_on_data_connection(id).await?));
+        let ask = async |id: u64| Some((id, self.ping_on_data_connection(id, limit).await?));
         let reports = futures::future::join_all(followers.into_iter().map(ask)).await;
         links.reports.extend(reports.into_iter().flatten());
-        links
     }
 
-    async fn ping_on_data_connection(&self, id: u64) -> Option<PingResponse> {
+    async fn ping_on_data_connection(&self, id: u64, limit: Duration) -> Option<PingResponse> {
         let peers = &self.inner.peers;
         let mut client = PeerHealthClient::new(peers.data_connection(id)?.channel);
         let request = PingRequest { header: Some(peers.header(id)), ..PingRequest::default() };
-        let response = tokio::time::timeout(self.timing().election_timeout(), client.ping(request)).await.ok()?;
+        let response = tokio::time::timeout(limit, client.ping(request)).await.ok()?;
         response.ok().map(tonic::Response::into_inner)
     }
 
@@ -173,6 +175,8 @@ impl Consensus {
         let ids = broken.iter().filter(|(from, _)| *from == self.inner.id).map(|(_, to)| *to);
         let advice = if ids.clone().any(|id| self.inner.peers.answers_pings(id)) {
             "small packets arrive but large ones do not, so check the MTU"
+        } else if ids.clone().any(|id| self.has_responded_within(id, self.timing().rpc_timeout())) {
+            "an old connection works but new ones do not, so check the MTU and the firewalls"
         } else {
             "check the firewalls and routes"
         };

@@ -24,7 +24,7 @@ impl Links {
     /// Returns the broken links from and to this member. A member that is down has none.
     pub(in crate::raft) fn broken(&self) -> BTreeSet<Link> {
         let is_running = |id: u64| {
-            id == self.own_id
+            self.reports.contains_key(&id)
                 || self.callers.contains(&id)
                 || self.reports.values().any(|report| report.reachable.contains(&id))
         };
@@ -42,6 +42,18 @@ impl Links {
         self.reports.get(&id).is_some_and(|report| report.disk_slow || report.disk_stalled)
     }
 
+    /// Returns false if member `id` has reported that it would refuse a vote, or sync it too late.
+    pub(in crate::raft) fn can_vote(&self, id: u64) -> bool {
+        let is_rejoining = self.reports.get(&id).is_some_and(|report| report.rejoining);
+        !is_rejoining && !self.has_slow_disk(id)
+    }
+
+    /// Returns `id` and the members that it has reported as reachable.
+    fn reached_by(&self, id: u64) -> BTreeSet<u64> {
+        let reachable = self.reports.get(&id).into_iter().flat_map(|report| &report.reachable);
+        reachable.copied().chain([id]).collect()
+    }
+
     /// Returns `id` and the members that are known to be linked with it in both directions.
     fn linked_with(&self, id: u64) -> BTreeSet<u64> {
         let mut linked = BTreeSet::from([id]);
@@ -57,18 +69,24 @@ impl Links {
         linked
     }
 
-    /// Returns whether this member is linked in both directions with too few voters for a quorum.
-    pub(in crate::raft) fn is_cut_off(&self, voter_sets: &[BTreeSet<u64>]) -> bool {
-        !is_quorum(voter_sets, &self.linked_with(self.own_id))
+    /// Returns whether this member is linked in both directions with enough voters for a quorum.
+    pub(in crate::raft) fn has_linked_quorum(&self, voter_sets: &[BTreeSet<u64>]) -> bool {
+        is_quorum(voter_sets, &self.linked_with(self.own_id))
     }
 
-    /// Returns whether another voter is linked with a quorum that could elect it. That excludes the members with slow
-    /// disks, and this one, which would not vote for a shorter log.
+    /// Returns whether another voter is linked with a quorum that could elect it. That excludes this member, which
+    /// would not vote for a shorter log.
     pub(in crate::raft) fn can_be_replaced(&self, voter_sets: &[BTreeSet<u64>]) -> bool {
-        let can_vote = |id: &u64| *id != self.own_id && !self.has_slow_disk(*id);
+        let can_vote = |id: &u64| *id != self.own_id && self.can_vote(*id);
+        let dials_a_quorum = is_quorum(voter_sets, &self.reached_by(self.own_id));
         let mut candidates = voter_sets.iter().flatten().copied().filter(can_vote);
         candidates.any(|candidate| {
-            let electorate = self.linked_with(candidate).into_iter().filter(can_vote).collect();
+            let mut electorate = self.linked_with(candidate);
+            if !dials_a_quorum {
+                // This leader cannot even confirm reads, so one that can only dial out would do better.
+                electorate.extend(self.reached_by(candidate).into_iter().filter(|id| self.reports.contains_key(id)));
+            }
+            electorate.retain(can_vote);
             is_quorum(voter_sets, &electorate)
         })
     }
@@ -169,17 +187,17 @@ mod tests {
     }
 
     #[test]
-    fn cut_off_leader_gives_way_exactly_if_the_others_are_linked() {
+    fn leader_without_a_linked_quorum_gives_way_exactly_if_the_others_are_linked() {
         let voters = [BTreeSet::from([1, 2, 3])];
         for broken in all_faults(3) {
             let is_linked = |a, b| !broken.contains(&(a, b)) && !broken.contains(&(b, a));
             let links = view(1, 3, &broken);
-            let is_cut_off = !is_linked(1, 2) && !is_linked(1, 3);
-            assert_eq!(links.is_cut_off(&voters), is_cut_off, "{broken:?}");
+            let has_quorum = is_linked(1, 2) || is_linked(1, 3);
+            assert_eq!(links.has_linked_quorum(&voters), has_quorum, "{broken:?}");
             let has_a_report = links.reports.len() > 1;
             let others_do_better = has_a_report && is_linked(2, 3);
             assert_eq!(links.can_be_replaced(&voters), others_do_better, "{broken:?}");
-            if is_cut_off {
+            if !has_quorum {
                 assert_eq!(links.better_leader(&voters[0]).is_some(), others_do_better, "{broken:?}");
             }
         }
@@ -193,11 +211,27 @@ mod tests {
     }
 
     #[test]
-    fn slow_disks_and_learners_replace_no_leader() {
-        let mut links = view(1, 3, &[(2, 1), (3, 1)]);
-        assert!(!links.can_be_replaced(&[[1, 2].into()]));
-        links.reports.get_mut(&3).unwrap().disk_slow = true;
-        assert!(!links.can_be_replaced(&[[1, 2, 3].into()]));
+    fn members_that_cannot_vote_replace_no_leader() {
+        let closed = || view(1, 3, &[(2, 1), (3, 1)]);
+        assert!(!closed().can_be_replaced(&[[1, 2].into()]), "member 3 is a learner");
+        let faults: [fn(&mut PingResponse); 3] =
+            [|report| report.disk_slow = true, |report| report.disk_stalled = true, |report| report.rejoining = true];
+        for fault in faults {
+            let mut links = closed();
+            fault(links.reports.get_mut(&3).unwrap());
+            assert!(!links.can_be_replaced(&[[1, 2, 3].into()]));
+        }
+    }
+
+    #[test]
+    fn leader_on_old_connections_names_them_and_gives_way_to_a_member_that_can_dial() {
+        let broken = [(1, 2), (1, 3), (2, 1), (3, 1), (3, 2)];
+        let mut links = view(1, 3, &broken);
+        for follower in [2, 3] {
+            links.reports.insert(follower, view(follower, 3, &broken).reports[&follower].clone());
+        }
+        assert_eq!(links.broken(), [(1, 2), (1, 3), (2, 1), (3, 1)].into());
+        assert!(links.can_be_replaced(&[[1, 2, 3].into()]));
     }
 
     #[test]

@@ -13,8 +13,8 @@ pub(in crate::raft) struct Position {
     pub(in crate::raft) matched: Option<u64>,
     /// Grows while it receives a large transfer. A new connection starts at zero.
     pub(in crate::raft) transfer_steps: usize,
-    /// Its disk is too slow for an election, and would hold up any other leader's entries too.
-    pub(in crate::raft) has_slow_disk: bool,
+    /// It is rejoining, or its disk is too slow for an election and would hold up any other leader's entries too.
+    pub(in crate::raft) cannot_vote: bool,
 }
 
 #[derive(Default)]
@@ -27,7 +27,7 @@ struct Follower {
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::raft) struct Blockage {
     pub(in crate::raft) stuck: BTreeSet<u64>,
-    /// Whether the followers that respond and have fast disks could elect one of them. The leader would not vote for
+    /// Whether the followers that respond and can vote could elect one of them. The leader would not vote for
     /// their shorter logs.
     pub(in crate::raft) can_be_replaced: bool,
 }
@@ -71,8 +71,8 @@ impl ReplicationProgress {
         let (stuck, mut working): (BTreeSet<u64>, _) = self.responding.iter().copied().partition(is_stuck);
         working.insert(leader);
         let is_blocked = !is_quorum(voter_sets, &working) && is_quorum(voter_sets, &(&working | &stuck));
-        let has_slow_disk = |id: &u64| self.followers.get(id).is_some_and(|follower| follower.position.has_slow_disk);
-        let electorate = self.responding.iter().copied().filter(|id| !has_slow_disk(id)).collect();
+        let cannot_vote = |id: &u64| self.followers.get(id).is_some_and(|follower| follower.position.cannot_vote);
+        let electorate = self.responding.iter().copied().filter(|id| !cannot_vote(id)).collect();
         is_blocked.then(|| Blockage { stuck, can_be_replaced: is_quorum(voter_sets, &electorate) })
     }
 }
@@ -128,7 +128,7 @@ mod tests {
 
     #[test]
     fn followers_with_slow_disks_cannot_replace_the_leader() {
-        let slow: Behaviour = |second| Some(Position { has_slow_disk: true, ..STUCK(second)? });
+        let slow: Behaviour = |second| Some(Position { cannot_vote: true, ..STUCK(second)? });
         assert_eq!(first_blockage(&[slow, slow]), Some((8, false)));
         assert_eq!(first_blockage(&[slow, STUCK]), Some((8, false)));
         assert_eq!(first_blockage(&[slow, STUCK, STUCK, STUCK]), Some((8, true)));

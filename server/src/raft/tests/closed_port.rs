@@ -164,6 +164,8 @@ async fn leader_that_is_left_with_one_data_connection_steps_down() {
         cluster.end_control_connection(leader, follower);
     }
     cluster.end_data_connection(leader, lost);
-    cluster.wait_for_successor(leader).await;
+    let alarms = cluster.members[leader].alarms();
+    let is_named = || alarms.list().iter().any(|alarm| alarm.contains("an old connection works but new ones do not"));
+    tokio::join!(cluster.wait_for_successor(leader), eventually("the alarm", is_named));
     cluster.shut_down().await;
 }
