@@ -181,6 +181,9 @@ def spread_pair(lab):
         owner.host.shell("nft flush ruleset")
         time.sleep(SETTLING_SECONDS)
     lab.expect("a flush of the owner's rules cuts no connection", [it for each in held for it in each.problems()])
+    # In iptables mode, a repair may take so long that the owner loses its share and the address for a while.
+    expect_spread(lab, "after the flushes", addresses, lab.nodes)
+    lab.cluster.cli("move", "service/public", "--to", owner.name)
     doomed = Connection(lab.client, addresses[4], SERVICE_PORT, owner.name)
     lab.cut(owner, carrier=True)
     for process in (owner.agent, owner.server, owner.backend):
@@ -263,6 +266,15 @@ def spread_changes(lab):
     lab.expect("the owner's death beside a node with stale rules cuts no connection", cut_among(held))
 
 
+def reload_saved_rules(host):
+    """Saves the rules and loads them again. nft cannot load all that iptables writes, so each takes its own tables."""
+    for program in ("iptables", "ip6tables"):
+        host.run(f"{program}-restore", stdin=host.run(f"{program}-save").stdout)
+    tables = [line for line in host.run("nft", "list tables").stdout.splitlines() if "fairlead" in line]
+    script = "".join(f"delete {table}\n{host.run('nft', f'list {table}').stdout}" for table in tables)
+    host.run("nft", "-f", "-", stdin=script)
+
+
 @scenario("spread-affinity", "a client keeps its endpoint when one is added, and when the address moves")
 def spread_affinity(lab):
     owner, second, latecomer = lab.nodes
@@ -293,8 +305,7 @@ def spread_affinity(lab):
         node.agent.start()
         lab.wait_until_programmed("public")
     lab.expect("they stay after restarts of the agents", differs(sessions(early), first))
-    saved = owner.host.run("nft", "list ruleset").stdout
-    owner.host.run("nft", "-f", "-", stdin=f"flush ruleset\n{saved}")
+    reload_saved_rules(owner.host)
     time.sleep(SETTLING_SECONDS)
     lab.expect("they stay when a saved ruleset is loaded", differs(sessions(early), first))
     lab.cluster.cli("move", "service/public", "--to", latecomer.name)
