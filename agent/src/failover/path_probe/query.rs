@@ -241,11 +241,12 @@ impl Tester {
     async fn run(self, permits: Rc<Semaphore>, is_suspect: bool) -> Finding {
         // The semaphore is never closed, so this is always a permit.
         let _permit = permits.acquire().await;
+        // Endpoints that see their clients' addresses may turn some of them away on purpose.
+        let is_suspect = is_suspect || (!self.plan.keeps_source && !self.clients_pass().await);
+        // A light test that fails takes so long that a busy node could not finish the thorough one in time.
         if !is_suspect {
-            let (dry, real, endpoints, clients) =
-                futures::join!(self.passes_dry(), self.passes_real(), self.endpoints_accept(), self.clients_pass());
-            // Endpoints that see their clients' addresses may turn some of them away on purpose.
-            if dry && real && endpoints && (clients || self.plan.keeps_source) {
+            let (dry, real, endpoints) = futures::join!(self.passes_dry(), self.passes_real(), self.endpoints_accept());
+            if dry && real && endpoints {
                 return Finding::Passed;
             }
         }
