@@ -1,16 +1,42 @@
 //! Tests a leader that keeps its quorum, although some of its links are broken.
 
 use super::*;
+use fairlead_proto::internal::v1::PeerHeader;
 use std::net::SocketAddr;
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
 
 /// Which connections a member's peer port lets through.
-#[derive(Clone, Copy, PartialEq)]
+#[derive(Clone, PartialEq)]
 enum Port {
     Open,
-    /// As after a wrong MTU, when no TLS handshake passes.
-    EstablishedOnly,
+    /// One member can open no new connection, as after a wrong MTU. Its requests contain these bytes.
+    RefusesCaller(Vec<u8>),
     Closed,
+}
+
+/// Forwards a connection until it ends, or until the client sends the `refused` bytes.
+async fn forward(mut client: TcpStream, target: SocketAddr, refused: Option<Vec<u8>>) -> std::io::Result<()> {
+    let mut server = TcpStream::connect(target).await?;
+    client.set_nodelay(true).and(server.set_nodelay(true))?;
+    let (mut from_client, mut to_client) = client.split();
+    let (mut from_server, mut to_server) = server.split();
+    let requests = async {
+        let mut buffer = vec![0; 1 << 16];
+        loop {
+            let length = from_client.read(&mut buffer).await?;
+            let chunk = &buffer[..length];
+            let is_refused = refused.as_ref().is_some_and(|bytes| chunk.windows(bytes.len()).any(|it| it == bytes));
+            if chunk.is_empty() || is_refused {
+                return Ok(());
+            }
+            to_server.write_all(chunk).await?;
+        }
+    };
+    tokio::select! {
+        result = requests => result,
+        result = tokio::io::copy(&mut from_server, &mut to_client) => result.map(drop),
+    }
 }
 
 /// Returns an address that leads to `target`, as far as `port` allows.
@@ -18,21 +44,18 @@ async fn firewall(target: SocketAddr, port: watch::Receiver<Port>) -> String {
     let listener = TcpListener::bind(free_address()).await.unwrap();
     let address = listener.local_addr().unwrap().to_string();
     tokio::spawn(async move {
-        while let Ok((mut client, _)) = listener.accept().await {
-            if *port.borrow() != Port::Open {
-                continue;
-            }
+        while let Ok((client, _)) = listener.accept().await {
+            let refused = match &*port.borrow() {
+                Port::Open => None,
+                Port::RefusesCaller(bytes) => Some(bytes.clone()),
+                Port::Closed => continue,
+            };
             let mut port = port.clone();
             tokio::spawn(async move {
-                let forward = async {
-                    let mut server = TcpStream::connect(target).await?;
-                    client.set_nodelay(true).and(server.set_nodelay(true))?;
-                    tokio::io::copy_bidirectional(&mut client, &mut server).await
-                };
                 tokio::select! {
                     biased;
                     _ = port.wait_for(|port| *port == Port::Closed) => {}
-                    _ = forward => {}
+                    _ = forward(client, target, refused) => {}
                 }
             });
         }
@@ -95,7 +118,11 @@ impl Cluster {
         [leader, (leader + 1) % 3, (leader + 2) % 3]
     }
 
-    fn end_control_connection(&self, from: usize, to: usize) {
+    /// Ends the control connection, and lets `from` open no new connection to `to`.
+    fn keep_only_data_connection(&self, from: usize, to: usize) {
+        let header = self.members[from].inner.peers.header(self.members[to].inner.id);
+        let sender = PeerHeader { cluster_id: header.cluster_id, from: header.from, ..PeerHeader::default() };
+        self.ports[to].send_replace(Port::RefusesCaller(sender.encode_to_vec()));
         self.members[from].inner.peers.control_connection(self.members[to].inner.id).unwrap().retired.cancel();
     }
 
@@ -149,8 +176,7 @@ async fn leader_with_a_closed_port_gives_way_although_one_follower_answers_no_pi
     let cluster = Cluster::start().await;
     let [leader, silent, _] = cluster.roles();
     cluster.ports[leader].send_replace(Port::Closed);
-    cluster.ports[silent].send_replace(Port::EstablishedOnly);
-    cluster.end_control_connection(leader, silent);
+    cluster.keep_only_data_connection(leader, silent);
     cluster.wait_for_successor(leader).await;
     cluster.shut_down().await;
 }
@@ -159,10 +185,8 @@ async fn leader_with_a_closed_port_gives_way_although_one_follower_answers_no_pi
 async fn leader_that_is_left_with_one_data_connection_steps_down() {
     let cluster = Cluster::start().await;
     let [leader, lost, kept] = cluster.roles();
-    for follower in [lost, kept] {
-        cluster.ports[follower].send_replace(Port::EstablishedOnly);
-        cluster.end_control_connection(leader, follower);
-    }
+    cluster.keep_only_data_connection(leader, kept);
+    cluster.keep_only_data_connection(leader, lost);
     cluster.end_data_connection(leader, lost);
     let alarms = cluster.members[leader].alarms();
     let is_named = || alarms.list().iter().any(|alarm| alarm.contains("an old connection works but new ones do not"));
