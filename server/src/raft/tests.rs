@@ -47,14 +47,24 @@ fn free_address() -> std::net::SocketAddr {
     ([127, 0, 0, 1], fairlead_testkit::free_port()).into()
 }
 
-async fn start_single_member(dir: &tempfile::TempDir, listen_peer: std::net::SocketAddr) -> Consensus {
-    let config = ConsensusConfig {
-        name: "n1".into(),
+/// Returns the settings of the member at `index` in `list`, which has the name and peer address of every member.
+fn member_config(
+    list: &[(String, String)],
+    index: usize,
+    dir: &tempfile::TempDir,
+    listen_peer: std::net::SocketAddr,
+) -> ConsensusConfig {
+    ConsensusConfig {
+        name: list[index].0.clone(),
         data_dir: dir.path().to_owned(),
         listen_peer,
-        initial_cluster: vec![("n1".into(), listen_peer.to_string())],
+        initial_cluster: list.to_vec(),
         ..ConsensusConfig::default()
-    };
+    }
+}
+
+async fn start_single_member(dir: &tempfile::TempDir, listen_peer: std::net::SocketAddr) -> Consensus {
+    let config = member_config(&[("n1".into(), listen_peer.to_string())], 0, dir, listen_peer);
     Consensus::start(config, Arc::new(StubPeerApi)).await.unwrap()
 }
 
@@ -324,13 +334,7 @@ async fn diverged_member_is_fenced_and_cannot_restart() {
     let dirs: Vec<_> = (0..3).map(|_| tempfile::tempdir().unwrap()).collect();
     let addresses: Vec<_> = (0..3).map(|_| free_address()).collect();
     let list: Vec<_> = (0..3).map(|index| (format!("n{index}"), addresses[index].to_string())).collect();
-    let config = |index: usize| ConsensusConfig {
-        name: format!("n{index}"),
-        data_dir: dirs[index].path().to_owned(),
-        listen_peer: addresses[index],
-        initial_cluster: list.clone(),
-        ..ConsensusConfig::default()
-    };
+    let config = |index: usize| member_config(&list, index, &dirs[index], addresses[index]);
     let starting = (0..3).map(|index| Consensus::start(config(index), Arc::new(StubPeerApi)));
     let members: Vec<_> = futures::future::join_all(starting).await.into_iter().map(Result::unwrap).collect();
     let cancel = CancellationToken::new();
@@ -400,13 +404,7 @@ async fn machine_version_rises_after_last_member_upgrades() {
     let versions: Vec<Arc<std::sync::atomic::AtomicU32>> =
         [MACHINE_VERSION, MACHINE_VERSION, 0].map(|version| Arc::new(version.into())).to_vec();
     let starting = (0..3).map(|index| {
-        let config = ConsensusConfig {
-            name: format!("n{index}"),
-            data_dir: dirs[index].path().to_owned(),
-            listen_peer: addresses[index],
-            initial_cluster: list.clone(),
-            ..ConsensusConfig::default()
-        };
+        let config = member_config(&list, index, &dirs[index], addresses[index]);
         Consensus::start(config, Arc::new(VersionedPeerApi(versions[index].clone())))
     });
     let members: Vec<_> = futures::future::join_all(starting).await.into_iter().map(Result::unwrap).collect();

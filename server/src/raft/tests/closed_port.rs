@@ -90,13 +90,7 @@ impl Cluster {
             list.push((format!("n{index}"), firewall(*address, port.subscribe()).await));
         }
         let starting = (0..3).map(|index| {
-            let config = ConsensusConfig {
-                name: format!("n{index}"),
-                data_dir: dirs[index].path().to_owned(),
-                listen_peer: addresses[index],
-                initial_cluster: list.clone(),
-                ..ConsensusConfig::default()
-            };
+            let config = member_config(&list, index, &dirs[index], addresses[index]);
             Consensus::start(config, Arc::new(StubPeerApi))
         });
         let members: Vec<_> = futures::future::join_all(starting).await.into_iter().map(Result::unwrap).collect();

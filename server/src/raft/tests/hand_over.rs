@@ -9,13 +9,7 @@ async fn drained_leader_takes_writes_again_after_a_failed_transfer() {
     let addresses: Vec<_> = (0..2).map(|_| free_address()).collect();
     let list: Vec<_> = (0..2).map(|index| (format!("n{index}"), addresses[index].to_string())).collect();
     let starting = (0..2).map(|index| {
-        let config = ConsensusConfig {
-            name: format!("n{index}"),
-            data_dir: dirs[index].path().to_owned(),
-            listen_peer: addresses[index],
-            initial_cluster: list.clone(),
-            ..ConsensusConfig::default()
-        };
+        let config = member_config(&list, index, &dirs[index], addresses[index]);
         Consensus::start(config, Arc::new(StubPeerApi))
     });
     let members: Vec<_> = futures::future::join_all(starting).await.into_iter().map(Result::unwrap).collect();
