@@ -16,9 +16,7 @@ impl Consensus {
     /// Returns what this member tells the members that ping it.
     pub(in crate::raft) fn link_report(&self) -> PingResponse {
         let (reachable, unreachable) = self.inner.peers.reachability();
-        let links = self.inner.peers.links();
-        let is_linked = |id: &u64| links.reaches(*id, self.inner.id) && links.can_vote(*id);
-        let linked = reachable.iter().copied().filter(is_linked).collect();
+        let linked = self.inner.peers.links().linked_electors(&reachable);
         let health = self.health();
         PingResponse {
             reachable,

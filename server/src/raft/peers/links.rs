@@ -48,6 +48,11 @@ impl Links {
         !is_rejoining && !self.has_slow_disk(id)
     }
 
+    /// Returns the members among `reachable` that also reach this one, and that could vote for it.
+    pub(in crate::raft) fn linked_electors(&self, reachable: &[u64]) -> Vec<u64> {
+        reachable.iter().copied().filter(|id| self.reaches(*id, self.own_id) && self.can_vote(*id)).collect()
+    }
+
     /// Returns `id` and the members that it has reported as reachable.
     fn reached_by(&self, id: u64) -> BTreeSet<u64> {
         let reachable = self.reports.get(&id).into_iter().flat_map(|report| &report.reachable);
@@ -163,6 +168,19 @@ mod tests {
         let mut links = view(1, 3, &[(3, 1)]);
         links.reports.get_mut(&2).unwrap().may_lead = false;
         assert_eq!(links.better_leader(&[1, 2, 3].into()), None);
+    }
+
+    #[test]
+    fn reported_links_work_both_ways_and_lead_to_members_that_can_vote() {
+        assert_eq!(view(1, 3, &[]).linked_electors(&[2, 3]), [2, 3]);
+        assert_eq!(view(1, 3, &[(2, 1)]).linked_electors(&[2, 3]), [3]);
+        let handicaps: [fn(&mut PingResponse); 3] =
+            [|it| it.rejoining = true, |it| it.disk_slow = true, |it| it.disk_stalled = true];
+        for handicap in handicaps {
+            let mut links = view(1, 3, &[]);
+            handicap(links.reports.get_mut(&2).unwrap());
+            assert_eq!(links.linked_electors(&[2, 3]), [3]);
+        }
     }
 
     #[test]
