@@ -17,11 +17,12 @@ const MAX_SERVICES: usize = 12;
 
 /// Runs one client until the run stops.
 pub async fn run_client(context: Arc<RunContext>, random: Random, number: u8) {
-    let mut worker = Worker::new(context, random, number);
+    let mut worker = Worker::new(context.clone(), random, number);
     let mut owned: Vec<String> = Vec::new();
     let mut round = 0_u64;
     while !worker.stage.is_stopped() {
         round += 1;
+        let may_write = context.rule_changes.read().await;
         let failure = if owned.len() > MAX_SERVICES || (!owned.is_empty() && worker.random.chance(45)) {
             let index = usize::try_from(worker.random.below(owned.len() as u64)).unwrap_or(0);
             let name = owned.swap_remove(index);
@@ -45,6 +46,7 @@ pub async fn run_client(context: Arc<RunContext>, random: Random, number: u8) {
                 }
             }
         };
+        drop(may_write);
         if failure.is_some() {
             worker.back_off().await;
         } else {

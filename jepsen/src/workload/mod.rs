@@ -77,6 +77,8 @@ pub struct RunContext {
     pub failover: failover::Records,
     /// The operator workload's current activity, or the error of its last command.
     pub occupied: Mutex<String>,
+    /// The allocation workload shares this for each write. Whoever holds it alone stops that stream of rule changes.
+    rule_changes: tokio::sync::RwLock<()>,
 }
 
 impl RunContext {
@@ -105,6 +107,7 @@ impl RunContext {
             large_service: Mutex::default(),
             failover: failover::Records::default(),
             occupied: Mutex::default(),
+            rule_changes: tokio::sync::RwLock::default(),
         }
     }
 

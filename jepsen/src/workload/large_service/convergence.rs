@@ -84,6 +84,8 @@ async fn collect_views(context: &RunContext, pods: &Backends, watcher_names: &[S
     for host in cluster.server_hosts().chain(agents.clone()) {
         add(format!("DNS at {}", host.name()), &ready_pods, resolve(host).await);
     }
+    // `nft` starts again after every change of the rules. On a busy machine, it would need minutes to find a gap.
+    let _paused = context.rule_changes.write().await;
     for host in agents {
         add(format!("kernel of {}", host.name()), &ready_pods, read_kernel(cluster, host).await);
     }
