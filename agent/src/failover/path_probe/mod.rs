@@ -48,6 +48,7 @@ mod query;
 mod rotation;
 mod segment;
 mod selection;
+mod shared_test;
 mod spreading;
 mod successor;
 mod takeover;

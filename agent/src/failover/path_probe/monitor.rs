@@ -392,10 +392,10 @@ impl Monitor {
         failing_services.extend(self.client_failures.borrow().recent.iter().cloned());
         let unforwarded = self.client_failures.borrow().unforwarded.clone();
         self.answers.spawn_local(async move {
-            let Answered { answer, failed } = queries.answer(&query, &failing_services, &unforwarded).await;
+            let Answered { answer, suspects } = queries.answer(&query, &failing_services, &unforwarded).await;
             // The caller may have given up. What failed is followed up all the same.
             let _ = reply.send(answer);
-            failed
+            suspects.failed().await
         });
     }
 

@@ -4,7 +4,8 @@
 //!
 //! A path first gets a *light* test: dry probes, one SYN straight to each endpoint, and one real probe through each
 //! node from one of its observers. What reaches an endpoint and passes is not repeated for 30 s. Only a sign of failure
-//! leads to the *thorough* test, a burst of probes that are treated like clients.
+//! leads to the *thorough* test, a burst of probes that are treated like clients. That test may outlast the
+//! query, which then reports the path as unconfirmed.
 
 use super::endpoints::{BUDGET_PERIOD, Size};
 use super::full_size;
@@ -12,17 +13,18 @@ use super::kind::ProbeKind;
 use super::obstacle::Obstacle;
 use super::prober::Prober;
 use super::selection::Selector;
+use super::shared_test::{Screening, Test};
 use super::target::{Key, Plan, Scope, Target};
 use super::verdict::{Fault, Finding, Verdict};
 use crate::failover_timers::path::FRESH;
 use fairlead_proto::v1::{PathAnswer, PathOutcome, PathQuery, PathResult, UntestedReason};
 use fairlead_proto::view::NamespacedName;
-use futures::FutureExt as _;
-use futures::future::{LocalBoxFuture, Shared, join_all};
+use futures::future::join_all;
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::rc::Rc;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, timeout, timeout_at};
@@ -31,8 +33,6 @@ use tokio::time::{Instant, timeout, timeout_at};
 const TIME_LIMIT: Duration = Duration::from_millis(2_800);
 /// How long a query waits for the kernel to catch up with the view. The rest of its time is enough to confirm a fault.
 const PROGRAMMING_WAIT: Duration = Duration::from_millis(400);
-/// A result answers other queries for this long, so that queries probe a path at most once a second.
-const REUSE_TIME: Duration = Duration::from_secs(1);
 /// Maximum number of tests in flight, for all queries. A small burst with its controls holds 33 sockets.
 const MAX_IN_FLIGHT: usize = 24;
 /// Maximum number of endpoint addresses to which full-size packets are sent at once.
@@ -45,7 +45,7 @@ pub(super) struct Queries {
     is_enabled: bool,
     selector: RefCell<Selector>,
     /// Limits the tests of paths to [`MAX_IN_FLIGHT`].
-    permits: Rc<Semaphore>,
+    permits: Arc<Semaphore>,
     path_tests: RefCell<BTreeMap<Key, PathTest>>,
     /// The recent real probes of light tests that have passed.
     passes: Rc<RefCell<BTreeMap<Key, Pass>>>,
@@ -56,8 +56,27 @@ pub(super) struct Queries {
 /// The end of a query.
 pub(super) struct Answered {
     pub answer: PathAnswer,
-    /// The paths that failed.
-    pub failed: Vec<Key>,
+    pub suspects: Suspects,
+}
+
+/// The paths of a query that have failed, or may yet fail.
+#[derive(Default)]
+pub(super) struct Suspects {
+    failed: Vec<Key>,
+    unconfirmed: Vec<(Key, Test)>,
+}
+
+impl Suspects {
+    /// Waits for the tests that are still running, and returns the paths that failed.
+    pub async fn failed(self) -> Vec<Key> {
+        let mut failed = self.failed;
+        for (key, test) in self.unconfirmed {
+            if matches!(test.finding().await, Finding::Failed(_)) {
+                failed.push(key);
+            }
+        }
+        failed
+    }
 }
 
 struct PathTest {
@@ -71,11 +90,16 @@ struct Pass {
     at: Instant,
 }
 
-/// What a query has found out about a path that it could probe.
-struct Examined {
-    finding: Finding,
-    /// Why full-size packets were not tested through a path that passed. Empty otherwise.
-    gap: String,
+/// What a query has found out about a path.
+enum Examined {
+    Obstructed(Obstacle),
+    /// There is a sign of failure, and the thorough test is still running.
+    Unconfirmed(Test),
+    Ended {
+        finding: Finding,
+        /// Why full-size packets were not tested through a path that passed. Empty otherwise.
+        gap: String,
+    },
 }
 
 impl Queries {
@@ -84,7 +108,7 @@ impl Queries {
             prober,
             is_enabled,
             selector: RefCell::default(),
-            permits: Rc::new(Semaphore::new(MAX_IN_FLIGHT)),
+            permits: Arc::new(Semaphore::new(MAX_IN_FLIGHT)),
             path_tests: RefCell::default(),
             passes: Rc::default(),
             full_size_tests: RefCell::default(),
@@ -112,12 +136,17 @@ impl Queries {
 
         let this_node = &self.prober.facts.node_name;
         let mut results: Vec<PathResult> = selection.unserved.iter().map(|name| unserved(name, this_node)).collect();
-        let mut failed = Vec::new();
+        let mut suspects = Suspects::default();
         for (Target { key, .. }, examination) in selection.targets.into_iter().zip(examinations) {
-            let Examined { finding, gap } = match examination {
-                Ok(examined) => examined,
-                Err(obstacle) => {
+            let (finding, gap) = match examination {
+                Examined::Ended { finding, gap } => (finding, gap),
+                Examined::Obstructed(obstacle) => {
                     results.push(key.obstructed(this_node, obstacle));
+                    continue;
+                }
+                Examined::Unconfirmed(test) => {
+                    results.push(unconfirmed(&key, this_node));
+                    suspects.unconfirmed.push((key, test));
                     continue;
                 }
             };
@@ -132,12 +161,12 @@ impl Queries {
                 Finding::NotTested(reason) => results.push(key.result(this_node, PathOutcome::NotTested, &reason)),
                 Finding::Failed(fault) => {
                     results.push(key.result(this_node, outcome(&fault), &fault.message));
-                    failed.push(key);
+                    suspects.failed.push(key);
                 }
             }
         }
         let left_out = u32::try_from(selection.left_out).unwrap_or(u32::MAX);
-        Answered { answer: PathAnswer { results, left_out }, failed }
+        Answered { answer: PathAnswer { results, left_out }, suspects }
     }
 
     /// Gives the kernel a moment to get the view's revision, because a query often follows a change.
@@ -150,27 +179,29 @@ impl Queries {
     }
 
     /// Tests a path, and then its endpoints with full-size packets.
-    async fn examine(
-        &self,
-        target: &Target,
-        failing: &BTreeSet<NamespacedName>,
-        deadline: Instant,
-    ) -> Result<Examined, Obstacle> {
+    async fn examine(&self, target: &Target, failing: &BTreeSet<NamespacedName>, deadline: Instant) -> Examined {
         let key = &target.key;
         if !self.is_enabled {
-            return Err(Obstacle::ProbesOff);
+            return Examined::Obstructed(Obstacle::ProbesOff);
         }
-        let plan = target.plan.as_ref().map_err(|obstacle| *obstacle)?;
+        let plan = match &target.plan {
+            Ok(plan) => plan,
+            Err(obstacle) => return Examined::Obstructed(*obstacle),
+        };
         if !self.prober.is_programmed(&key.service) {
-            return Err(Obstacle::NotProgrammed);
+            return Examined::Obstructed(Obstacle::NotProgrammed);
         }
 
-        let finding = self.path_test(key, plan, failing.contains(&key.service), deadline).finding_by(deadline).await;
+        let test = self.path_test(key, plan, failing.contains(&key.service), deadline);
+        let finding = test.finding_by(deadline).await;
+        if test.is_confirming() {
+            return Examined::Unconfirmed(test);
+        }
         // Full-size packets go straight from this node to the endpoints, which is the way only of its own paths.
         if finding != Finding::Passed || key.scope != Scope::Own {
-            return Ok(Examined { finding, gap: String::new() });
+            return Examined::Ended { finding, gap: String::new() };
         }
-        Ok(self.examine_sizes(&plan.controls, deadline).await)
+        self.examine_sizes(&plan.controls, deadline).await
     }
 
     /// Fails if full-size packets to one of `endpoints` are lost.
@@ -190,13 +221,13 @@ impl Queries {
             match finding {
                 Finding::Passed => {}
                 Finding::NotTested(reason) => gap = format!("full-size packets were not tested: {reason}"),
-                Finding::Failed(_) => return Examined { finding, gap: String::new() },
+                Finding::Failed(_) => return Examined::Ended { finding, gap: String::new() },
             }
         }
-        Examined { finding: Finding::Passed, gap }
+        Examined::Ended { finding: Finding::Passed, gap }
     }
 
-    /// Returns the running or recent test of a path, or starts one that ends by `deadline`.
+    /// Returns the running or recent test of a path, or starts one whose light test ends by `deadline`.
     fn path_test(&self, key: &Key, plan: &Plan, is_suspect: bool, deadline: Instant) -> Test {
         let mut tests = self.path_tests.borrow_mut();
         if let Some(known) = tests.get(key)
@@ -206,8 +237,7 @@ impl Queries {
         }
         let tester =
             Tester { prober: self.prober.clone(), passes: self.passes.clone(), key: key.clone(), plan: plan.clone() };
-        let run = tester.run(self.permits.clone(), is_suspect);
-        let test = Test::start(async move { timeout_at(deadline, run).await.unwrap_or_else(|_| late()) });
+        let test = Test::start_screened(tester.screen(self.permits.clone(), is_suspect), deadline);
         tests.insert(key.clone(), PathTest { plan: plan.clone(), test: test.clone() });
         test
     }
@@ -237,19 +267,26 @@ struct Tester {
 }
 
 impl Tester {
-    /// Waits for one of the `permits`, and tests the path.
-    async fn run(self, permits: Rc<Semaphore>, is_suspect: bool) -> Finding {
+    /// Waits for one of the `permits`, and runs the light test. A path that does not pass gets the thorough one.
+    async fn screen(self, permits: Arc<Semaphore>, is_suspect: bool) -> Screening<impl Future<Output = Finding>> {
         // The semaphore is never closed, so this is always a permit.
-        let _permit = permits.acquire().await;
+        let permit = permits.acquire_owned().await;
         // Endpoints that see their clients' addresses may turn some of them away on purpose.
         let is_suspect = is_suspect || (!self.plan.keeps_source && !self.clients_pass().await);
         // A light test that fails takes so long that a busy node could not finish the thorough one in time.
         if !is_suspect {
             let (dry, real, endpoints) = futures::join!(self.passes_dry(), self.passes_real(), self.endpoints_accept());
             if dry && real && endpoints {
-                return Finding::Passed;
+                return Screening::Passed;
             }
         }
+        Screening::Suspect(async move {
+            let _permit = permit;
+            self.test_thoroughly().await
+        })
+    }
+
+    async fn test_thoroughly(&self) -> Finding {
         let count = self.plan.backends.burst_size();
         let thorough = self.prober.test(&self.key, &self.plan, count, FRESH, ProbeKind::LikeClient);
         let (tested, may_serve_clients) = futures::join!(thorough, self.may_admit_only_clients());
@@ -307,54 +344,11 @@ impl Tester {
     }
 }
 
-/// A test that is running or has ended. Any number of queries can wait for it.
-#[derive(Clone)]
-struct Test(Shared<LocalBoxFuture<'static, Ended>>);
-
-#[derive(Clone)]
-struct Ended {
-    finding: Finding,
-    at: Instant,
-}
-
-impl Test {
-    /// Starts a test. It ends, and frees its sockets, even if no query waits for it.
-    fn start(run: impl Future<Output = Finding> + 'static) -> Self {
-        let timed = async move {
-            let finding = run.await;
-            Ended { finding, at: Instant::now() }
-        };
-        let shared = timed.boxed_local().shared();
-        tokio::task::spawn_local(shared.clone());
-        Self(shared)
-    }
-
-    /// Returns whether the test is running, or has recently found evidence.
-    fn is_reusable(&self) -> bool {
-        let Some(ended) = self.0.peek() else {
-            return true;
-        };
-        let has_evidence = !matches!(ended.finding, Finding::NotTested(_));
-        has_evidence && ended.at.elapsed() < REUSE_TIME
-    }
-
-    /// Returns whether the test has found no fault, and it is too early to send its endpoint more SYNs.
-    fn is_within_budget_period(&self) -> bool {
-        let Some(ended) = self.0.peek() else { return false };
-        !matches!(ended.finding, Finding::Failed(_)) && ended.at.elapsed() < BUDGET_PERIOD
-    }
-
-    /// Waits for the finding, but not beyond `deadline`.
-    async fn finding_by(self, deadline: Instant) -> Finding {
-        match timeout_at(deadline, self.0).await {
-            Ok(ended) => ended.finding,
-            Err(_elapsed) => late(),
-        }
-    }
-}
-
-fn late() -> Finding {
-    Finding::NotTested("the test did not finish in time".to_owned())
+/// Returns the result for a path whose thorough test is still running.
+fn unconfirmed(key: &Key, this_node: &str) -> PathResult {
+    let mut result = key.result(this_node, PathOutcome::NotTested, "the test did not finish in time");
+    result.set_untested_reason(UntestedReason::Unconfirmed);
+    result
 }
 
 /// Returns the result for a Service that has no path.

@@ -64,7 +64,7 @@ impl Model {
         findings.extend(self.objects.nodes.get(&node.name).and_then(|object| drains::evaluate(object, now_s)));
         let sample = self.details.sample.as_ref();
         findings.extend(match sample {
-            Some(tests) => tests.node_failure(&node.name).or_else(|| tests.untested_nodes(std::slice::from_ref(node))),
+            Some(tests) => tests.node_problem(node),
             None => Some(Finding::note("traffic has not been tested yet")),
         });
         let is_tested = agent.is_some() && sample.is_some_and(|tests| tests.proves_node(&node.name));

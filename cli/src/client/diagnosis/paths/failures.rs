@@ -60,6 +60,17 @@ pub(super) fn through_node(node: &str, probes: &[&Probe]) -> Option<Finding> {
     Some(Finding::wrong(text, hint).with_details(details).with_topic(topic::TRAFFIC))
 }
 
+/// Returns a warning if a node saw connections fail, and had no time to confirm a fault.
+pub(super) fn unconfirmed<'a>(probes: impl Iterator<Item = &'a Probe>) -> Option<Finding> {
+    let unconfirmed: Vec<&Probe> = probes.filter(|probe| probe.is_unconfirmed()).collect();
+    if unconfirmed.is_empty() {
+        return None;
+    }
+    let text = "some connections have failed, and the nodes are still testing why";
+    let warning = Finding::warn(text, "run this again in a few seconds");
+    Some(warning.with_details(lines(&unconfirmed)).with_topic(topic::TRAFFIC))
+}
+
 /// Returns a line for each destination and kind of failure, with the nodes that saw it.
 fn lines(probes: &[&Probe]) -> Vec<String> {
     let key = |probe: &Probe| {

@@ -66,7 +66,8 @@ fn declined(probes: &[Probe], spec: &ServiceSpec) -> Vec<String> {
     let has_other_protocol = !spec.ports.iter().all(is_tcp);
     let is_other_protocol = |probe: &Probe| has_other_protocol && is_declined_for_protocol(&probe.result);
     let is_partial = |probe: &Probe| probe.passed() && !probe.result.message.is_empty();
-    let untested = probes.iter().filter(|probe| {
+    // An unconfirmed failure has a finding of its own.
+    let untested = probes.iter().filter(|probe| !probe.is_unconfirmed()).filter(|probe| {
         is_partial(probe)
             || (!tested.contains(&(&probe.result.address, &probe.result.node)) && !is_other_protocol(probe))
     });

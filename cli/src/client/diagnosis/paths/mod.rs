@@ -3,6 +3,7 @@
 //! Invariants:
 //! - Only a connection that passed yields a finding of success.
 //! - A connection that failed yields a failure, whatever its cause.
+//! - A failure that there was no time to confirm yields a warning.
 //! - A path that applies to a Service and has no result is reported as not tested.
 
 mod failures;
@@ -16,6 +17,7 @@ use crate::client::diagnosis::findings::Finding;
 use crate::client::plural::{counted, counted_as};
 use fairlead_proto::v1::{
     DataplaneRequest, NodeDataplane, NodeProgress, PathKind, PathOutcome, PathQuery, PathResult, Service,
+    UntestedReason,
 };
 pub use gaps::is_testable;
 use std::collections::{BTreeMap, BTreeSet};
@@ -49,6 +51,10 @@ impl Probe {
 
     fn failed(&self) -> bool {
         matches!(self.result.outcome(), PathOutcome::PathFailed | PathOutcome::EndpointsFailed)
+    }
+
+    fn is_unconfirmed(&self) -> bool {
+        self.result.untested_reason() == UntestedReason::Unconfirmed
     }
 
     /// Names the destination, such as "NodePort 192.0.2.1:30080".
@@ -194,6 +200,7 @@ impl PathTests {
         let path = service_path(service);
         let mut findings = self.service_failures(service, nodes);
         findings.extend(failures::of_silent_majority(self, nodes));
+        findings.extend(failures::unconfirmed(self.of(&path).iter()));
         findings.extend(describe_passes(self.of(&path).iter(), !findings.is_empty()).map(Finding::ok));
         let gaps = match &self.error {
             Some(error) => vec![format!("the request to the nodes failed: {error}")],
@@ -222,6 +229,7 @@ impl PathTests {
         let all = || self.probes.values().flatten();
         let mut findings = failures::of_connections(all(), failures::diagnose_service);
         findings.extend(failures::of_addresses(self, services.iter().copied(), nodes));
+        findings.extend(failures::unconfirmed(all()));
         let passed = self.probes.keys().filter(|service| self.has_passed(service)).count();
         let passes = describe_passes(all(), !findings.is_empty());
         findings.extend(passes.map(|text| Finding::ok(format!("{text}, for {}", counted(passed, "Service")))));
@@ -257,8 +265,16 @@ impl PathTests {
         self.broken.get(node).and_then(|probes| failures::through_node(node, &probes.iter().collect::<Vec<_>>()))
     }
 
+    /// Returns the most serious finding about the connections through one node, or `None` if they passed.
+    pub fn node_problem(&self, node: &NodeProgress) -> Option<Finding> {
+        let through_node = self.probes.values().flatten().filter(|probe| probe.result.node == node.name);
+        self.node_failure(&node.name)
+            .or_else(|| failures::unconfirmed(through_node))
+            .or_else(|| self.untested_nodes(std::slice::from_ref(node)))
+    }
+
     /// Reports the live nodes among `nodes` on which no connection passed, as an incomplete check.
-    pub fn untested_nodes(&self, nodes: &[NodeProgress]) -> Option<Finding> {
+    fn untested_nodes(&self, nodes: &[NodeProgress]) -> Option<Finding> {
         let untested: Vec<_> = nodes.iter().filter(|node| node.live && !self.proves_node(&node.name)).collect();
         if untested.is_empty() {
             return None;

@@ -2,6 +2,7 @@
 
 use super::*;
 use crate::client::diagnosis::findings::{Level, any_wrong};
+use crate::client::diagnosis::health::first_problem;
 use fairlead_proto::manifest;
 use fairlead_proto::v1::PathKind::{ClusterIp, LoadBalancer, NodePort};
 use fairlead_proto::v1::PathOutcome::{EndpointsFailed, NotTested, Passed, PathFailed};
@@ -96,6 +97,27 @@ fn any_failed_connection_fails_why_and_check() {
         failure.details.iter().any(|line| line.contains("NetworkPolicy")),
         "a trace obeys policies, and probes do not"
     );
+}
+
+#[test]
+fn unconfirmed_failure_is_a_warning_even_if_another_node_passes() {
+    let world = World::with(|world| {
+        let mut late = result(LoadBalancer, "192.0.2.200:80", "n1", NotTested);
+        late.set_untested_reason(UntestedReason::Unconfirmed);
+        world.nodes = nodes(3);
+        world.answers.push(answer("n3", vec![result(ClusterIp, "10.96.0.9:80", "n3", Passed), late], 0));
+    });
+    let tests = PathTests::new(Ok(world.answers.clone()));
+    let of_node = Vec::from_iter(tests.node_problem(&world.nodes[0]));
+    for findings in [world.why(), world.check(), of_node] {
+        let problem = first_problem(&findings).unwrap();
+        assert_eq!(problem.level, Level::Warn);
+        assert_eq!(
+            problem.details,
+            ["from n3 through n1 to LoadBalancer address 192.0.2.200:80 of shop/web: the cause"]
+        );
+    }
+    assert_eq!(tests.node_problem(&world.nodes[1]), None);
 }
 
 #[test]

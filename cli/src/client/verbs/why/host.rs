@@ -94,7 +94,7 @@ async fn examine_agent(session: &Session, node: &NodeProgress, revision: u64) ->
     };
     let node = status?.nodes.into_iter().find(|current| current.name == node.name).unwrap_or_else(|| node.clone());
     let mut findings = evaluate_node(&node, revision, dataplane.as_ref());
-    findings.extend(tests.node_failure(&node.name).or_else(|| tests.untested_nodes(&[node])));
+    findings.extend(tests.node_problem(&node));
     Ok(findings)
 }
 
