@@ -83,6 +83,15 @@ phase_dns() {
   done
   held "the standby answers on $node_local"
 
+  step "a lease that systemd does not report"
+  # systemd is as blind in the moment in which a refresh ends.
+  on flh3 'systemctl stop fairlead-dns-refresh.path fairlead-dns-refresh.service
+    cat /etc/fairlead/resolv.conf.before > /etc/resolv.conf
+    systemctl start fairlead-dns-refresh.path'
+  within 60 "flh3 does not return to Fairlead" on flh3 "grep -qx 'nameserver $node_local' /etc/resolv.conf"
+  expect_names flh3
+  held "the agent requests the refresh"
+
   step "dns uninstall and install by hand"
   for host in $three; do
     on "$host" fairlead dns uninstall > /dev/null

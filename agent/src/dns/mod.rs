@@ -5,7 +5,7 @@
 //! resolve after a restart without any server. `members` keeps the servers that the stream names, and `server_choice`
 //! finds the fastest of them. `stream` opens a stream, and `hedge` a second one if the first is late. `standby` is a
 //! second process, which answers while no agent does. `container_names` keeps Services and containers of the same name
-//! apart. `listed_servers` notices when the servers that the host's resolver lists have other upstreams.
+//! apart. `refresh_request` notices when the set-up of the host's resolver needs a refresh.
 //!
 //! May use `runtime`, `cluster`, `kernel`, `host`, `pods` and `sync`.
 
@@ -13,9 +13,9 @@ pub(crate) mod container_names;
 mod followed_zone;
 mod follower;
 mod hedge;
-mod listed_servers;
 mod members;
 mod receiver;
+mod refresh_request;
 mod server_choice;
 pub(crate) mod standby;
 mod store;
@@ -88,7 +88,7 @@ impl NodeDns {
         };
         let serves_host = options.listen == DnsListen::NodeLocal && config.netns.is_none() && !simulation::is_enabled();
         if serves_host {
-            let watch = listed_servers::watch(address, config.state_dir.clone());
+            let watch = refresh_request::watch(address, config.state_dir.clone());
             let cancel = cancel.clone();
             tasks.spawn_infallible("dns-listed-servers", async move {
                 cancel.run_until_cancelled(watch).await;

@@ -331,8 +331,12 @@ impl Plan {
             self.set_file(INSTALLED_COPY, files.installed_copy.as_deref(), Some(text.as_bytes()));
         } else {
             self.keep_edits(files);
-            // Without the copy, the marker identifies the file. An outdated copy would make it look replaced.
-            self.set_file(INSTALLED_COPY, files.installed_copy.as_deref(), None);
+            // An outdated copy that shares no name server with the file would make it look replaced. Without the copy, the
+            // marker identifies the file. Any other copy stays, because `dns refresh` needs it after a crash.
+            let listed = ResolvConf::parse(files.installed_copy.as_deref().unwrap_or_default()).servers;
+            if !listed.iter().any(|server| settings.name_servers.contains(&server.ip)) {
+                self.set_file(INSTALLED_COPY, files.installed_copy.as_deref(), None);
+            }
             self.steps.extend([RESOLV_CONF, INSTALLED_COPY].map(|path| Step::Write(path, text.clone().into())));
         }
         let is_refreshed = host.has_refresh_unit && host.standby.is_some() && settings.has_node_local();

@@ -38,9 +38,7 @@ pub(super) async fn run(global: &GlobalOptions) -> anyhow::Result<()> {
     notify_ready().await;
     let mut refreshed = first?;
     if is_unit {
-        answer_replacements(global, refreshed.left_alone).await?;
-        // A replacement since the last look at the file would be lost, because systemd has not reported it.
-        return refresh().await.map(drop);
+        return answer_replacements(global, refreshed.left_alone).await;
     }
     refreshed.steps.extend(repair_set_up(global).await);
     report_differences().await;
@@ -72,9 +70,13 @@ async fn answer_replacements(global: &GlobalOptions, mut left_alone: Option<Vec<
             repair_set_up(global).await;
             report_differences().await;
         };
-        tokio::select! {
-            () = settle => break,
-            () = wait_for_replacement(left_alone.as_deref()) => {}
+        let has_settled = tokio::select! {
+            () = settle => true,
+            () = wait_for_replacement(left_alone.as_deref()) => false,
+        };
+        // Nothing slow may follow this look, because systemd reports no change until the process has ended.
+        if has_settled && !needs_refresh(left_alone.as_deref()) {
+            break;
         }
         let delay = delay_before(repetition);
         if !delay.is_zero() {
@@ -162,19 +164,27 @@ async fn try_refresh() -> anyhow::Result<Option<Vec<Step>>> {
     Ok(Some(plan.steps))
 }
 
-/// Returns once another program has changed the file in a way that needs a refresh, unless the result is `left_alone`.
 async fn wait_for_replacement(left_alone: Option<&[u8]>) {
     loop {
         sleep(POLL_INTERVAL).await;
-        let files = read_files();
-        let is_changed =
-            other_programs::replacement(&files).is_some() || other_programs::with_agent_first(&files).is_some();
-        if is_changed && files.resolv_conf.as_deref() != left_alone {
+        if needs_refresh(left_alone) {
             return;
         }
-        // `refresh` reports an error, which would otherwise repeat ten times a second.
-        let _ = generated_file::keep_own_domain(&files);
     }
+}
+
+/// Returns whether another program has changed the file in a way that needs a refresh, unless the result is `left_alone`.
+/// A file that only lacks the host's domain gets it at once.
+fn needs_refresh(left_alone: Option<&[u8]>) -> bool {
+    let files = read_files();
+    let is_changed =
+        other_programs::replacement(&files).is_some() || other_programs::with_agent_first(&files).is_some();
+    if is_changed && files.resolv_conf.as_deref() != left_alone {
+        return true;
+    }
+    // `refresh` reports an error, which would otherwise repeat ten times a second.
+    let _ = generated_file::keep_own_domain(&files);
+    false
 }
 
 /// Returns how long to wait before answering the given number of replacements in a row.

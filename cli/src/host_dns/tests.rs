@@ -200,6 +200,21 @@ fn interruption_after_any_step_loses_nothing() {
 }
 
 #[test]
+fn refresh_follows_a_lease_after_an_interrupted_repair() {
+    for completed in 0..4 {
+        let root = Root::with(&[(RESOLV_CONF, ORIGINAL)]);
+        root.install(NODE);
+        let mut plan = root.plan_install(Mode::Auto, &settings("169.254.74.53 10.0.0.12"));
+        plan.steps.truncate(completed);
+        root.run(plan);
+        root.write(RESOLV_CONF, "nameserver 192.0.2.2\n");
+        root.refresh();
+        assert_eq!(root.settings(RESOLV_CONF)[0], "nameserver 169.254.74.53", "{completed}");
+        assert_eq!(root.upstreams(), "192.0.2.2", "{completed}");
+    }
+}
+
+#[test]
 fn undo_after_any_step_restores_every_file() {
     for (has_resolved, is_reinstall) in [(false, false), (false, true), (true, false), (true, true)] {
         for completed in 0..6 {

@@ -1,6 +1,8 @@
-//! Notices when a server's upstreams stop or start being this host's, and has the host's list of name servers repaired.
+//! Requests `fairlead dns refresh` where systemd alone would not run it.
 //!
-//! A lease or a VPN on a server's host changes nothing on this one, so systemd alone would not run `fairlead dns refresh`.
+//! A lease or a VPN on a server's host changes its upstreams, and nothing on this host. And systemd misses a change of
+//! `/etc/resolv.conf` in the moment in which the previous refresh ends.
+//!
 //! The agent may not write the host's files itself. It writes [`FILE`] instead, which `fairlead-dns-refresh.path` watches.
 
 use fairlead_proto::simulation::spawn_blocking;
@@ -17,14 +19,26 @@ const INTERVAL: Duration = Duration::from_secs(30);
 /// Time limit for the response of the agent's own listener.
 const TIME_LIMIT: Duration = Duration::from_secs(3);
 
-/// Compares the servers with the agent's `listener`, for ever. Each finding is reported once.
+/// What a refresh would put right.
+#[derive(Default, PartialEq)]
+struct Needed {
+    /// The servers that are listed despite an objection, or left out without one.
+    misplaced: Vec<IpAddr>,
+    /// The content of `/etc/resolv.conf`, if it is not what the set-up wrote.
+    changed_file: Option<Vec<u8>>,
+}
+
+/// Compares the host's files and servers with the agent's `listener`, for ever. Each finding is reported once, because a
+/// refresh may have a reason to change nothing.
 pub(super) async fn watch(listener: SocketAddr, state_dir: PathBuf) {
-    let mut reported = Vec::new();
+    let mut reported = Needed::default();
     loop {
         tokio::time::sleep(INTERVAL).await;
-        let Some(misplaced) = find_misplaced(listener).await else { continue };
-        if !misplaced.is_empty() && misplaced != reported {
-            tracing::info!(servers = ?misplaced, "upstreams have changed; requesting a refresh of the host's resolver");
+        let Some(needed) = examine(listener).await else { continue };
+        if needed != Needed::default() && needed != reported {
+            let Needed { misplaced, changed_file } = &needed;
+            let has_file_changed = changed_file.is_some();
+            tracing::info!(servers = ?misplaced, has_file_changed, "requesting a refresh of the host's resolver");
             let path = state_dir.join(FILE);
             let text: String = misplaced.iter().flat_map(|server| [server.to_string(), "\n".to_owned()]).collect();
             if let Ok(Err(error)) = spawn_blocking(move || std::fs::write(path, text)).await {
@@ -32,20 +46,26 @@ pub(super) async fn watch(listener: SocketAddr, state_dir: PathBuf) {
                 continue;
             }
         }
-        reported = misplaced;
+        reported = needed;
     }
 }
 
-/// Returns the servers that are listed despite an objection, or left out without one. Returns `None` if it cannot tell.
-async fn find_misplaced(listener: SocketAddr) -> Option<Vec<IpAddr>> {
+/// Returns `None` if it cannot tell.
+async fn examine(listener: SocketAddr) -> Option<Needed> {
     let files = spawn_blocking(|| HostFiles::read_behind_vpn(Path::new("/"))).await.ok()?;
+    let misplaced = find_misplaced(&files, listener).await?;
+    let has_changed = files.installed_copy.is_some() && files.resolv_conf != files.installed_copy;
+    Some(Needed { misplaced, changed_file: files.resolv_conf.filter(|_| has_changed) })
+}
+
+async fn find_misplaced(files: &HostFiles, listener: SocketAddr) -> Option<Vec<IpAddr>> {
     if !files.is_installed() {
         return Some(Vec::new());
     }
     let report = inspect::ask(listener, &Request::List, TIME_LIMIT).await.ok()??;
     let own = Listener { address: listener.ip(), upstreams: Some(report.upstreams) };
-    let left_out = Records::of(&files).left_out;
-    let verdicts = compare_servers(&files, &own).await.into_iter();
+    let left_out = Records::of(files).left_out;
+    let verdicts = compare_servers(files, &own).await.into_iter();
     let misplaced = verdicts.filter(|(server, objection)| objection.is_some() != left_out.contains(server));
     Some(misplaced.map(|(server, _)| server).collect())
 }
