@@ -90,7 +90,7 @@ impl NodeDns {
         if serves_host {
             let watch = refresh_request::watch(address, config.state_dir.clone());
             let cancel = cancel.clone();
-            tasks.spawn_infallible("dns-listed-servers", async move {
+            tasks.spawn_infallible("dns-refresh-request", async move {
                 cancel.run_until_cancelled(watch).await;
             });
         }

@@ -5,16 +5,37 @@ use crate::system::command;
 use crate::system::files::replace;
 use crate::system::systemd::systemctl;
 use anyhow::Context as _;
-use fairlead_server_dns::host_resolvers::{ForwardingVpn, RESOLV_CONF};
+use fairlead_server_dns::host_resolvers::{ForwardingVpn, HostFiles, MAX_FILE_BYTES, RESOLV_CONF};
 use std::fs::{self, OpenOptions};
-use std::io::{self, ErrorKind, Write as _};
+use std::io::{self, ErrorKind, Read as _};
+use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-/// Runs one step on the files below `root`.
-pub fn run(root: &Path, step: &Step) -> anyhow::Result<()> {
+/// The error for a plan that is outdated. To carry it out would undo a new DHCP lease.
+#[derive(Debug)]
+pub struct Outdated;
+
+impl std::fmt::Display for Outdated {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "another program has just changed /{RESOLV_CONF}; run this command again")
+    }
+}
+
+impl std::error::Error for Outdated {}
+
+/// Runs one step on the files below `root`. The step was planned for the files `seen`.
+///
+/// # Errors
+/// Fails with [`Outdated`] if the step would overwrite an `/etc/resolv.conf` that has changed since.
+pub fn run(root: &Path, step: &Step, seen: &HostFiles) -> anyhow::Result<()> {
     let resolv_conf = ForwardingVpn::find(root).map_or(RESOLV_CONF, |vpn| vpn.saved_file);
     let result = match step {
-        Step::Write(RESOLV_CONF, bytes) if root.join(resolv_conf).exists() => overwrite(&root.join(resolv_conf), bytes),
+        Step::Write(RESOLV_CONF, bytes) if root.join(resolv_conf).exists() => {
+            match overwrite(&root.join(resolv_conf), seen.resolv_conf.as_deref(), bytes) {
+                Ok(false) => return Err(Outdated.into()),
+                result => result.map(drop),
+            }
+        }
         Step::Remove(RESOLV_CONF) => remove(root, resolv_conf),
         Step::Write(path, bytes) => replace(&root.join(path), bytes),
         Step::Remove(path) => remove(root, path),
@@ -55,13 +76,21 @@ fn enable_standby() -> anyhow::Result<()> {
     })
 }
 
-/// Changes a file in place. This keeps its owner, mode and security label, and works if it is a bind mount.
-fn overwrite(path: &Path, bytes: &[u8]) -> io::Result<()> {
+/// Changes a file in place. This keeps its owner, mode and security label, and works if it is a bind mount. Returns
+/// false, and changes nothing, if the content is not the `expected` one.
+fn overwrite(path: &Path, expected: Option<&[u8]>, bytes: &[u8]) -> io::Result<bool> {
+    // A file that is renamed to `path` from now on is safe, because this handle keeps referring to the old one.
+    let file = OpenOptions::new().read(true).write(true).open(path)?;
+    let mut current = Vec::new();
+    (&file).take(MAX_FILE_BYTES as u64).read_to_end(&mut current)?;
+    if expected != Some(&current) {
+        return Ok(false);
+    }
     // Truncating first would let a concurrent lookup see an empty file.
-    let mut file = OpenOptions::new().write(true).open(path)?;
-    file.write_all(bytes)?;
+    file.write_all_at(bytes, 0)?;
     file.set_len(bytes.len() as u64)?;
-    file.sync_all()
+    file.sync_all()?;
+    Ok(true)
 }
 
 /// Removes a file, and its directory if that is then empty and is not `/etc`.

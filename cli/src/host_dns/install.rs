@@ -1,11 +1,15 @@
 //! `dns install`: examines the host, changes it, and undoes the change if it has cost the host a name.
 
+use super::apply::Outdated;
 use super::cluster::{self, Cluster};
 use super::plan::{self, Host, Mode, Plan};
 use super::probe::{self, Verdicts};
 use super::render::{self, Settings};
 use super::verify::Baseline;
-use super::{InstallArgs, Report, differences, inspect_host, live, lock, run_steps, summarize, upstreams, warn};
+use super::{
+    InstallArgs, Report, differences, inspect_host, live, lock, repeat_if_outdated, run_steps, summarize, upstreams,
+    warn,
+};
 use crate::options::GlobalOptions;
 use fairlead_proto::convert::is_dns1123_label;
 use fairlead_proto::model::DEFAULT_NAMESPACE;
@@ -20,16 +24,21 @@ use std::path::Path;
 const VPN_WITHOUT_OPTIONS: &str = "Tailscale";
 
 pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow::Result<()> {
-    let report = if args.is_part_of_set_up { Report::Nothing } else { Report::EveryStep };
     let named = global.namespace.clone().filter(|name| !name.is_empty());
     if let Some(name) = &named {
         anyhow::ensure!(is_dns1123_label(name), "--namespace: {name:?} is not a valid namespace name");
     }
     let _lock = lock().await?;
+    repeat_if_outdated(|| try_install(global, &args, named.clone())).await
+}
+
+/// `named` is the namespace that the user has chosen.
+async fn try_install(global: &GlobalOptions, args: &InstallArgs, named: Option<String>) -> anyhow::Result<()> {
+    let report = if args.is_part_of_set_up { Report::Nothing } else { Report::EveryStep };
     let mut host = inspect_host()?;
     let earlier = Settings::installed(&host.files);
     if let Some(earlier) = &earlier {
-        warn_about_dropped_flags(&host, earlier, &args);
+        warn_about_dropped_flags(&host, earlier, args);
     }
     let earlier_namespace = earlier.map(|settings| settings.namespace);
     let namespace = named.or(earlier_namespace).unwrap_or_else(|| DEFAULT_NAMESPACE.to_owned());
@@ -68,10 +77,10 @@ pub(super) async fn install(global: &GlobalOptions, args: InstallArgs) -> anyhow
     if args.dry_run {
         let comparison = live::compare(&settings, all_names).await;
         differences::short_names(&comparison).iter().for_each(|difference| warn(&difference.to_string()));
-        run_steps(&plan.steps, true, report)?;
+        run_steps(&plan.steps, &host.files, true, report)?;
     } else {
         if !plan.steps.is_empty() {
-            let names = [cluster.server_names, args.verify].concat();
+            let names = [cluster.server_names, args.verify.clone()].concat();
             let baseline = record_baseline(&host, &settings, names).await;
             apply_or_undo(&host, &plan, &baseline, &own, report).await?;
         }
@@ -116,12 +125,15 @@ async fn apply_or_undo(
     report: Report,
 ) -> anyhow::Result<()> {
     let led_back = upstreams::leading_to_fairlead(own, false).await;
-    let result = match run_steps(&plan.steps, false, report) {
+    let result = match run_steps(&plan.steps, &host.files, false, report) {
         Ok(()) => find_harm(baseline, own, &led_back).await,
+        // The way back would overwrite the other program's file too.
+        Err(error) if error.is::<Outdated>() => return Err(error),
         Err(error) => Err(error),
     };
     let Err(error) = result else { return Ok(()) };
-    match run_steps(&plan::undo(host, &inspect_host()?), false, report) {
+    let changed = inspect_host()?;
+    match run_steps(&plan::undo(host, &changed), &changed.files, false, report) {
         Ok(()) => Err(error.context("the host's resolver is as it was")),
         Err(undo) => Err(error.context(format!("{undo:#}; run `fairlead dns uninstall`"))),
     }

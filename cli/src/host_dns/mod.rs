@@ -155,6 +155,22 @@ pub async fn install_on_node(global: &GlobalOptions, servers: Option<Vec<String>
 /// Runs `dns uninstall`.
 pub async fn uninstall(dry_run: bool, report: Report) -> anyhow::Result<()> {
     let _lock = lock().await?;
+    repeat_if_outdated(|| try_uninstall(dry_run, report)).await
+}
+
+/// Starts a command again if a DHCP client has written `/etc/resolv.conf` meanwhile, which it may do a few times in a row.
+async fn repeat_if_outdated<F: Future<Output = anyhow::Result<()>>>(command: impl Fn() -> F) -> anyhow::Result<()> {
+    const REPETITIONS: usize = 3;
+    for _ in 0..REPETITIONS {
+        match command().await {
+            Err(error) if error.is::<apply::Outdated>() => {}
+            result => return result,
+        }
+    }
+    command().await
+}
+
+async fn try_uninstall(dry_run: bool, report: Report) -> anyhow::Result<()> {
     let mut host = inspect_host()?;
     let domains = own_search_domains(&host.files, &host.hostname);
     if (host.files.is_resolv_conf_installed() || plan::is_copy_of_set_up(&host.files)) && !host.files.uses_resolved() {
@@ -167,7 +183,7 @@ pub async fn uninstall(dry_run: bool, report: Report) -> anyhow::Result<()> {
     plan.warnings.iter().for_each(|warning| warn(warning));
     let is_verified = !dry_run && host.files.is_installed();
     let baseline = if is_verified { Some(Baseline::record(Vec::new(), &domains).await) } else { None };
-    run_steps(&plan.steps, dry_run, report)?;
+    run_steps(&plan.steps, &host.files, dry_run, report)?;
     // There is no way back, because Fairlead is usually about to be removed.
     if let Some(baseline) = baseline {
         for worse in baseline.compare().await {
@@ -241,10 +257,11 @@ impl Report {
     }
 }
 
-fn run_steps(steps: &[Step], dry_run: bool, report: Report) -> anyhow::Result<()> {
+/// Carries out `steps`, which were planned for the files `seen`.
+fn run_steps(steps: &[Step], seen: &HostFiles, dry_run: bool, report: Report) -> anyhow::Result<()> {
     for step in steps {
         if !dry_run {
-            apply::run(Path::new("/"), step)?;
+            apply::run(Path::new("/"), step, seen)?;
         }
         report.line(&format!("{step}{}", if dry_run { " (dry run)" } else { "" }));
         if matches!(step, Step::Write(RESOLV_CONF, _))

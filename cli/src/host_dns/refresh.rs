@@ -3,6 +3,7 @@
 //! The first part needs no name server, because at boot there may be none yet. As a unit it stays for a while, because
 //! systemd does not report changes while it runs. A program that undoes every change is answered more and more slowly.
 
+use super::apply::Outdated;
 use super::plan::{self, Mode, Step};
 use super::render::Settings;
 use super::{
@@ -153,15 +154,10 @@ async fn try_refresh() -> anyhow::Result<Option<Vec<Step>>> {
     }
     let plan = plan::refresh(&host)?;
     plan.warnings.iter().for_each(|warning| warn(warning));
-    for step in &plan.steps {
-        // The steps before this one wait for the disk, which gives a DHCP client time to write again.
-        let is_overwrite = matches!(step, Step::Write(RESOLV_CONF, _));
-        if is_overwrite && read_files().resolv_conf != host.files.resolv_conf {
-            return Ok(None);
-        }
-        run_steps(std::slice::from_ref(step), false, Report::EveryStep)?;
+    match run_steps(&plan.steps, &host.files, false, Report::EveryStep) {
+        Err(error) if error.is::<Outdated>() => Ok(None),
+        result => result.map(|()| Some(plan.steps)),
     }
-    Ok(Some(plan.steps))
 }
 
 async fn wait_for_replacement(left_alone: Option<&[u8]>) {

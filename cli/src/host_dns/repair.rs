@@ -2,11 +2,12 @@
 //!
 //! Unlike `dns install`, it runs unasked and possibly during an outage. It therefore never removes a member for being down.
 
+use super::apply::Outdated;
 use super::cluster::{self, Cluster};
 use super::plan::{self, Host, Mode, Step};
 use super::probe::{self, Verdicts};
 use super::render::Settings;
-use super::{Report, inspect_host, install, lock, run_steps, upstreams};
+use super::{Report, inspect_host, install, lock, read_files, run_steps, upstreams};
 use crate::options::GlobalOptions;
 use fairlead_server_dns::NODE_LOCAL_ADDRESS;
 use fairlead_server_dns::host_resolvers::resolv_conf::{MAX_NAME_SERVERS, ResolvConf};
@@ -32,7 +33,7 @@ pub(super) async fn run(global: &GlobalOptions) -> anyhow::Result<Vec<Step>> {
     let settings = choose_servers(global, &host, installed).await?;
 
     let _lock = lock().await?;
-    if !is_same_set_up(&host.files, &inspect_host()?.files) {
+    if !is_same_set_up(&host.files, &read_files()) {
         return Ok(Vec::new());
     }
     let steps = plan::install(&host, mode, &settings)?.steps;
@@ -40,8 +41,11 @@ pub(super) async fn run(global: &GlobalOptions) -> anyhow::Result<Vec<Step>> {
     if steps == [Step::RestartResolved] {
         return Ok(Vec::new());
     }
-    run_steps(&steps, false, Report::EveryStep)?;
-    Ok(steps)
+    match run_steps(&steps, &host.files, false, Report::EveryStep) {
+        // The new file starts another refresh.
+        Err(error) if error.is::<Outdated>() => Ok(Vec::new()),
+        result => result.map(|()| steps),
+    }
 }
 
 /// Returns the mode in which to repair the set-up, or `None` if the host's files must stay as they are.

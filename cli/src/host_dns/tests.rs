@@ -79,7 +79,8 @@ impl Root {
     }
 
     fn run(&self, plan: Plan) -> Plan {
-        plan.steps.iter().for_each(|step| apply::run(self.0.path(), step).unwrap());
+        let seen = self.host().files;
+        plan.steps.iter().for_each(|step| apply::run(self.0.path(), step, &seen).unwrap());
         plan
     }
 
@@ -211,6 +212,31 @@ fn refresh_follows_a_lease_after_an_interrupted_repair() {
         root.refresh();
         assert_eq!(root.settings(RESOLV_CONF)[0], "nameserver 169.254.74.53", "{completed}");
         assert_eq!(root.upstreams(), "192.0.2.2", "{completed}");
+    }
+}
+
+#[test]
+fn lease_that_arrives_after_the_planning_is_not_overwritten() {
+    let leased = "search new.example\nnameserver 192.0.2.2\n";
+    let planners: [fn(&Root) -> Plan; 3] = [
+        |root| root.plan_install(Mode::Auto, &settings("169.254.74.53 10.0.0.12")),
+        |root| plan::uninstall(&root.host()).unwrap(),
+        |root| {
+            root.write(RESOLV_CONF, "nameserver 192.0.2.3\n");
+            plan::refresh(&root.host()).unwrap()
+        },
+    ];
+    for planner in planners {
+        let root = Root::with(&[(RESOLV_CONF, ORIGINAL)]);
+        root.install(NODE);
+        let (plan, seen) = (planner(&root), root.host().files);
+        root.write(RESOLV_CONF, leased);
+        let result = plan.steps.iter().try_for_each(|step| apply::run(root.0.path(), step, &seen));
+        assert!(result.unwrap_err().is::<apply::Outdated>());
+        assert_eq!(root.text(RESOLV_CONF), leased);
+        root.refresh();
+        assert_eq!(root.settings(RESOLV_CONF)[0], "nameserver 169.254.74.53");
+        assert_eq!(root.text(BACKUP), leased);
     }
 }
 
