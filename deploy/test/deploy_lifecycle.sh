@@ -419,6 +419,8 @@ expect_outside_names_without_agent() {
   succeeds flh3 "fairlead dns install --server 169.254.74.53; echo 'listen-metric = 1' >> /etc/fairlead/agent.toml"
   $hosts cut flh3
   $hosts boot flh3
+  # Until then, the file may still be the one that dhclient has written.
+  within 30 "the boot does not go on" on flh3 systemctl -q is-active network-online.target
   within 30 "a typo costs the host its names" resolves_offered_name flh3
   succeeds flh3 'getent hosts hello && sed -i /listen-metric.=/d /etc/fairlead/agent.toml && chmod -x /usr/bin/fairlead
     systemctl stop fairlead-agent; ! systemctl restart fairlead-dns-standby'

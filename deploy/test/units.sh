@@ -1,10 +1,11 @@
 #!/usr/bin/env bash
 # Checks the units without a running systemd: every setting is known (systemd-analyze verify), and what they may do is little
-# (systemd-analyze security, at most 2.0 of 10). Installs the package systemd if it is missing; nothing is started.
+# (systemd-analyze security, at most 2.1 of 10). Installs the package systemd if it is missing; nothing is started.
 # Usage: units.sh
 set -euo pipefail
 cd "$(dirname "$0")/../.."
-most=2.0
+# The score gives no credit for DevicePolicy=closed, which the agent has instead of PrivateDevices=.
+most=2.1
 deploy/build/packages.sh units
 root=$(mktemp -d)
 trap 'rm -rf "$root"' EXIT
@@ -50,6 +51,12 @@ done
 for unit in deploy/systemd/*.service; do
   grep -q '^DefaultDependencies=no' "$unit" && grep -q '^ExecStart=/usr/bin/fairlead' "$unit" || continue
   grep -q '^ExecStartPre=.*-e /usr/bin/fairlead' "$unit" || { echo "$unit does not wait for the binary"; failed=1; }
+done
+
+# Such a unit can also start while systemd-tmpfiles empties /tmp.
+for unit in deploy/systemd/*.service; do
+  grep -q '^DefaultDependencies=no' "$unit" || continue
+  ! grep -q '^PrivateDevices=' "$unit" || { echo "$unit needs /tmp for PrivateDevices="; failed=1; }
 done
 
 # What makes users and files is understood too.
