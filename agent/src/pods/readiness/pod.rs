@@ -11,9 +11,11 @@ use crate::pods::readiness::starvation::Patience;
 use crate::pods::workload::local::LocalWorkload;
 use crate::pods::workload::spec::extension::ProbeKind;
 use fairlead_proto::lock::MutexExt as _;
+use fairlead_proto::model::workload::{Source, WorkloadAnnotations};
 use fairlead_proto::tasks::log_panic;
 use fairlead_proto::v1::{Container, Pod, PodReadiness, PodSpec};
 use fairlead_proto::view::NamespacedName;
+use fairlead_server_dns::inspect::is_own_address;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio::task::JoinSet;
@@ -87,6 +89,7 @@ impl PodProber {
         let reporter = Arc::new(PodReporter {
             reports: context.reports.clone(),
             after_boot: context.after_boot.clone(),
+            waits_for_evidence: is_known_outside_machine(pod, &config),
             inner: Mutex::new(ReporterState {
                 template,
                 containers: states,
@@ -174,6 +177,15 @@ impl Drop for PodProber {
     }
 }
 
+/// Returns whether a workload file declares the pod at an address that is not this host's, and it has a readiness already.
+fn is_known_outside_machine(pod: &Pod, config: &ProbeConfig) -> bool {
+    let workload = pod.metadata.as_ref().and_then(|metadata| WorkloadAnnotations::parse(&metadata.annotations));
+    let is_from_file = workload.is_some_and(|workload| workload.source == Source::File);
+    let mut conditions = pod.status.iter().flat_map(|status| &status.conditions);
+    let has_readiness = conditions.any(|condition| condition.is_readiness());
+    is_from_file && has_readiness && config.target.as_ref().is_ok_and(|it| !it.is_node && !is_own_address(it.ip))
+}
+
 fn is_held(local: Option<&LocalWorkload>) -> bool {
     local.is_some_and(|local| local.held.is_some())
 }
@@ -191,6 +203,9 @@ fn readiness_containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
 struct PodReporter {
     reports: Arc<PendingReports>,
     after_boot: Option<Arc<AfterBoot>>,
+    /// Set for a machine outside the cluster, which has kept running while this host was down. To report it as not ready
+    /// only because it has not been probed yet would take it out of its Services.
+    waits_for_evidence: bool,
     inner: Mutex<ReporterState>,
 }
 
@@ -240,6 +255,11 @@ impl PodReporter {
             report.terminated = true;
             report.reason = "PodTerminated".to_owned();
         } else if !report.ready {
+            let has_evidence =
+                inner.not_ready_reason.is_some() || unready.iter().any(|state| state.message != NOT_PROBED);
+            if self.waits_for_evidence && !has_evidence {
+                return;
+            }
             let messages = unready.iter().map(|state| format!("container {}: {}", state.container, state.message));
             let messages: Vec<_> = inner.not_ready_reason.iter().cloned().chain(messages).collect();
             report.reason = "ContainersNotReady".to_owned();
@@ -355,7 +375,6 @@ mod tests {
     use crate::plan::Family;
     use crate::pods::readiness::address::NodeAddresses;
     use crate::pods::workload::spec::{self, Placement};
-    use fairlead_proto::model::workload::Source;
     use fairlead_proto::v1::Condition;
     use tokio::net::TcpListener;
 
