@@ -12,7 +12,7 @@ use super::kind::ProbeKind;
 use super::lanes::Lanes;
 use super::prober::{Depth, Prober, Tested};
 use super::publisher::Publisher;
-use super::query::{Answered, Queries};
+use super::query::{Answered, Queries, Suspects};
 use super::successor::{AnnouncerLink, WatchedPaths};
 use super::takeover::{self, Schedule, Swept};
 use super::target::{Key, PlannedPath, Scope, Target};
@@ -66,8 +66,10 @@ struct Monitor {
     in_flight: BTreeSet<Key>,
     tests: JoinSet<FinishedTest>,
     queries: Rc<Queries>,
-    /// The queries in flight. Each yields the paths that failed.
-    answers: JoinSet<Vec<Key>>,
+    /// The queries in flight.
+    answers: JoinSet<Suspects>,
+    /// The tests that have outlasted their query.
+    late_tests: JoinSet<(Key, Finding)>,
 }
 
 struct FinishedTest {
@@ -125,8 +127,13 @@ pub(super) async fn run(context: Context, mut requests: mpsc::Receiver<Request>)
                 Err(error) => tracing::error!(%error, "the test of a Service path panicked"),
             },
             Some(joined) = monitor.answers.join_next() => match joined {
-                Ok(failed) => monitor.follow_up(failed),
+                Ok(suspects) => monitor.take_suspects(suspects),
                 Err(error) => tracing::error!(%error, "a query of Service paths panicked"),
+            },
+            Some(joined) = monitor.late_tests.join_next() => match joined {
+                Ok((key, Finding::Failed(_))) => monitor.follow_up(vec![key]),
+                Ok(_) => {}
+                Err(error) => tracing::error!(%error, "the test of a Service path panicked"),
             },
         }
     }
@@ -157,6 +164,7 @@ impl Monitor {
             tests: JoinSet::new(),
             queries: Rc::new(Queries::new(prober, context.is_enabled)),
             answers: JoinSet::new(),
+            late_tests: JoinSet::new(),
         };
         monitor.publish();
         monitor
@@ -395,8 +403,16 @@ impl Monitor {
             let Answered { answer, suspects } = queries.answer(&query, &failing_services, &unforwarded).await;
             // The caller may have given up. What failed is followed up all the same.
             let _ = reply.send(answer);
-            suspects.failed().await
+            suspects
         });
+    }
+
+    /// Follows up what a query has found, and what its running tests will find.
+    fn take_suspects(&mut self, suspects: Suspects) {
+        self.follow_up(suspects.failed);
+        for (key, test) in suspects.unconfirmed {
+            self.late_tests.spawn_local(async move { (key, test.finding().await) });
+        }
     }
 
     /// Tests what a query has found, so that it becomes a condition without waiting for its turn.

@@ -62,21 +62,9 @@ pub(super) struct Answered {
 /// The paths of a query that have failed, or may yet fail.
 #[derive(Default)]
 pub(super) struct Suspects {
-    failed: Vec<Key>,
-    unconfirmed: Vec<(Key, Test)>,
-}
-
-impl Suspects {
-    /// Waits for the tests that are still running, and returns the paths that failed.
-    pub async fn failed(self) -> Vec<Key> {
-        let mut failed = self.failed;
-        for (key, test) in self.unconfirmed {
-            if matches!(test.finding().await, Finding::Failed(_)) {
-                failed.push(key);
-            }
-        }
-        failed
-    }
+    pub failed: Vec<Key>,
+    /// The paths whose thorough test is still running.
+    pub unconfirmed: Vec<(Key, Test)>,
 }
 
 struct PathTest {

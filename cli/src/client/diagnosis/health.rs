@@ -73,7 +73,7 @@ impl Health {
             Self::Failing
         } else if any_wrong(findings.iter()) {
             Self::Degraded
-        } else if tests.has_passed(&path) && tests.is_complete(nodes) {
+        } else if tests.has_passed(&path) && tests.is_complete(nodes) && !tests.is_unconfirmed(&path) {
             Self::Healthy
         } else {
             Self::Unchecked

@@ -66,7 +66,7 @@ pub(super) fn unconfirmed<'a>(probes: impl Iterator<Item = &'a Probe>) -> Option
     if unconfirmed.is_empty() {
         return None;
     }
-    let text = "some connections have failed, and the nodes are still testing why";
+    let text = "connections have failed, and some paths are still being tested";
     let warning = Finding::warn(text, "run this again in a few seconds");
     Some(warning.with_details(lines(&unconfirmed)).with_topic(topic::TRAFFIC))
 }

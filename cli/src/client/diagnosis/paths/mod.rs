@@ -131,6 +131,11 @@ impl PathTests {
         self.of(service).iter().any(Probe::passed)
     }
 
+    /// Returns true if connections to `service` have failed, and some node is still testing it.
+    pub fn is_unconfirmed(&self, service: &str) -> bool {
+        self.of(service).iter().any(Probe::is_unconfirmed)
+    }
+
     /// Returns true if one kind of path to `service`, such as its NodePorts, failed and never passed.
     pub fn is_unreachable(&self, service: &str) -> bool {
         let kinds = |test: fn(&Probe) -> bool| -> BTreeSet<PathKind> {
@@ -181,6 +186,7 @@ impl PathTests {
     pub fn service_failures(&self, service: &Service, nodes: &[NodeProgress]) -> Vec<Finding> {
         let mut findings = failures::of_connections(self.of(&service_path(service)).iter(), failures::list_endpoints);
         findings.extend(failures::of_addresses(self, [service], nodes));
+        findings.extend(failures::unconfirmed(self.of(&service_path(service)).iter()));
         findings
     }
 
@@ -200,7 +206,6 @@ impl PathTests {
         let path = service_path(service);
         let mut findings = self.service_failures(service, nodes);
         findings.extend(failures::of_silent_majority(self, nodes));
-        findings.extend(failures::unconfirmed(self.of(&path).iter()));
         findings.extend(describe_passes(self.of(&path).iter(), !findings.is_empty()).map(Finding::ok));
         let gaps = match &self.error {
             Some(error) => vec![format!("the request to the nodes failed: {error}")],

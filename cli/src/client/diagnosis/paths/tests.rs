@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::client::diagnosis::findings::{Level, any_wrong};
-use crate::client::diagnosis::health::first_problem;
+use crate::client::diagnosis::health::{Health, first_problem};
 use fairlead_proto::manifest;
 use fairlead_proto::v1::PathKind::{ClusterIp, LoadBalancer, NodePort};
 use fairlead_proto::v1::PathOutcome::{EndpointsFailed, NotTested, Passed, PathFailed};
@@ -109,7 +109,9 @@ fn unconfirmed_failure_is_a_warning_even_if_another_node_passes() {
     });
     let tests = PathTests::new(Ok(world.answers.clone()));
     let of_node = Vec::from_iter(tests.node_problem(&world.nodes[0]));
-    for findings in [world.why(), world.check(), of_node] {
+    let in_lists = tests.service_failures(&world.service, &world.nodes);
+    assert_eq!(Health::of_traffic(&in_lists, &tests, &world.service, &world.nodes), Health::Unchecked);
+    for findings in [world.why(), world.check(), of_node, in_lists] {
         let problem = first_problem(&findings).unwrap();
         assert_eq!(problem.level, Level::Warn);
         assert_eq!(
