@@ -6,7 +6,7 @@ use crate::system::files::replace;
 use crate::system::systemd::systemctl;
 use anyhow::Context as _;
 use fairlead_server_dns::host_resolvers::{ForwardingVpn, HostFiles, MAX_FILE_BYTES, RESOLV_CONF};
-use std::fs::{self, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{self, ErrorKind, Read as _};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
@@ -26,17 +26,22 @@ impl std::error::Error for Outdated {}
 /// Runs one step on the files below `root`. The step was planned for the files `seen`.
 ///
 /// # Errors
-/// Fails with [`Outdated`] if the step would overwrite an `/etc/resolv.conf` that has changed since.
+/// Fails with [`Outdated`] if the step would overwrite or remove an `/etc/resolv.conf` that has changed since.
 pub fn run(root: &Path, step: &Step, seen: &HostFiles) -> anyhow::Result<()> {
     let resolv_conf = ForwardingVpn::find(root).map_or(RESOLV_CONF, |vpn| vpn.saved_file);
     let result = match step {
         Step::Write(RESOLV_CONF, bytes) if root.join(resolv_conf).exists() => {
-            match overwrite(&root.join(resolv_conf), seen.resolv_conf.as_deref(), bytes) {
+            match overwrite(&root.join(resolv_conf), seen, bytes) {
                 Ok(false) => return Err(Outdated.into()),
                 result => result.map(drop),
             }
         }
-        Step::Remove(RESOLV_CONF) => remove(root, resolv_conf),
+        Step::Remove(RESOLV_CONF) => {
+            match File::open(root.join(resolv_conf)).and_then(|file| is_as_seen(&file, seen)) {
+                Ok(false) => return Err(Outdated.into()),
+                _ => remove(root, resolv_conf),
+            }
+        }
         Step::Write(path, bytes) => replace(&root.join(path), bytes),
         Step::Remove(path) => remove(root, path),
         Step::RestartResolved => {
@@ -77,13 +82,11 @@ fn enable_standby() -> anyhow::Result<()> {
 }
 
 /// Changes a file in place. This keeps its owner, mode and security label, and works if it is a bind mount. Returns
-/// false, and changes nothing, if the content is not the `expected` one.
-fn overwrite(path: &Path, expected: Option<&[u8]>, bytes: &[u8]) -> io::Result<bool> {
+/// false, and changes nothing, if the content is no longer the one `seen`.
+fn overwrite(path: &Path, seen: &HostFiles, bytes: &[u8]) -> io::Result<bool> {
     // A file that is renamed to `path` from now on is safe, because this handle keeps referring to the old one.
     let file = OpenOptions::new().read(true).write(true).open(path)?;
-    let mut current = Vec::new();
-    (&file).take(MAX_FILE_BYTES as u64).read_to_end(&mut current)?;
-    if expected != Some(&current) {
+    if !is_as_seen(&file, seen)? {
         return Ok(false);
     }
     // Truncating first would let a concurrent lookup see an empty file.
@@ -91,6 +94,15 @@ fn overwrite(path: &Path, expected: Option<&[u8]>, bytes: &[u8]) -> io::Result<b
     file.set_len(bytes.len() as u64)?;
     file.sync_all()?;
     Ok(true)
+}
+
+/// Returns whether the open `/etc/resolv.conf` has the content that was `seen`.
+fn is_as_seen(file: &File, seen: &HostFiles) -> io::Result<bool> {
+    let mut current = Vec::new();
+    file.take(MAX_FILE_BYTES as u64 + 1).read_to_end(&mut current)?;
+    let Some(expected) = &seen.resolv_conf else { return Ok(false) };
+    // Of an oversized file, only the start was read.
+    Ok(if current.len() > MAX_FILE_BYTES { current.starts_with(expected) } else { current == *expected })
 }
 
 /// Removes a file, and its directory if that is then empty and is not `/etc`.

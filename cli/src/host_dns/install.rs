@@ -2,19 +2,19 @@
 
 use super::apply::Outdated;
 use super::cluster::{self, Cluster};
-use super::plan::{self, Host, Mode, Plan};
+use super::plan::{self, Host, Mode, Plan, Step};
 use super::probe::{self, Verdicts};
 use super::render::{self, Settings};
 use super::verify::Baseline;
 use super::{
-    InstallArgs, Report, differences, inspect_host, live, lock, repeat_if_outdated, run_steps, summarize, upstreams,
-    warn,
+    InstallArgs, Report, differences, inspect_host, live, lock, other_programs, repeat_if_outdated, run_steps,
+    summarize, upstreams, warn,
 };
 use crate::options::GlobalOptions;
 use fairlead_proto::convert::is_dns1123_label;
 use fairlead_proto::model::DEFAULT_NAMESPACE;
 use fairlead_server_dns::host_resolvers::resolv_conf::MAX_NAME_SERVERS;
-use fairlead_server_dns::host_resolvers::{ForwardingVpn, Protection, leased_servers, own_search_domains};
+use fairlead_server_dns::host_resolvers::{ForwardingVpn, Protection, RESOLV_CONF, leased_servers, own_search_domains};
 use fairlead_server_dns::inspect::Request;
 use fairlead_server_dns::internal::Needs;
 use std::net::SocketAddr;
@@ -125,15 +125,18 @@ async fn apply_or_undo(
     report: Report,
 ) -> anyhow::Result<()> {
     let led_back = upstreams::leading_to_fairlead(own, false).await;
-    let result = match run_steps(&plan.steps, &host.files, false, report) {
-        Ok(()) => find_harm(baseline, own, &led_back).await,
-        // The way back would overwrite the other program's file too.
-        Err(error) if error.is::<Outdated>() => return Err(error),
-        Err(error) => Err(error),
+    let (result, has_run_all) = match run_steps(&plan.steps, &host.files, false, report) {
+        Ok(()) => (find_harm(baseline, own, &led_back).await, true),
+        Err(error) => (Err(error), false),
     };
     let Err(error) = result else { return Ok(()) };
     let changed = inspect_host()?;
-    match run_steps(&plan::undo(host, &changed), &changed.files, false, report) {
+    let mut undo = plan::undo(host, &changed);
+    // A file that another program has written meanwhile, such as a new lease, is newer than the one from before.
+    if error.is::<Outdated>() || (has_run_all && other_programs::replacement(&changed.files).is_some()) {
+        undo.retain(|step| !matches!(step, Step::Write(RESOLV_CONF, _) | Step::Remove(RESOLV_CONF)));
+    }
+    match run_steps(&undo, &changed.files, false, report) {
         Ok(()) => Err(error.context("the host's resolver is as it was")),
         Err(undo) => Err(error.context(format!("{undo:#}; run `fairlead dns uninstall`"))),
     }

@@ -75,7 +75,7 @@ async fn answer_replacements(global: &GlobalOptions, mut left_alone: Option<Vec<
             () = settle => true,
             () = wait_for_replacement(left_alone.as_deref()) => false,
         };
-        // Nothing slow may follow this look, because systemd reports no change until the process has ended.
+        // This must be the last thing, because systemd reports no change until the process has ended.
         if has_settled && !needs_refresh(left_alone.as_deref()) {
             break;
         }

@@ -241,6 +241,17 @@ fn lease_that_arrives_after_the_planning_is_not_overwritten() {
 }
 
 #[test]
+fn lease_is_not_removed_from_a_host_that_had_no_file() {
+    let root = Root::with(&[]);
+    root.install(NODE);
+    let (plan, seen) = (plan::uninstall(&root.host()).unwrap(), root.host().files);
+    assert_eq!(plan.steps[0], Step::Remove(RESOLV_CONF));
+    root.write(RESOLV_CONF, ORIGINAL);
+    assert!(apply::run(root.0.path(), &plan.steps[0], &seen).unwrap_err().is::<apply::Outdated>());
+    assert_eq!(root.text(RESOLV_CONF), ORIGINAL);
+}
+
+#[test]
 fn undo_after_any_step_restores_every_file() {
     for (has_resolved, is_reinstall) in [(false, false), (false, true), (true, false), (true, true)] {
         for completed in 0..6 {
