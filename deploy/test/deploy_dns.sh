@@ -84,7 +84,7 @@ phase_dns() {
   held "the standby answers on $node_local"
 
   step "a lease that systemd does not report"
-  # systemd is as blind in the moment in which a refresh ends.
+  # systemd also misses changes just as a refresh ends.
   on flh3 'systemctl stop fairlead-dns-refresh.path fairlead-dns-refresh.service
     cat /etc/fairlead/resolv.conf.before > /etc/resolv.conf
     systemctl start fairlead-dns-refresh.path'

@@ -19,7 +19,7 @@ const INTERVAL: Duration = Duration::from_secs(30);
 /// Time limit for the response of the agent's own listener.
 const TIME_LIMIT: Duration = Duration::from_secs(3);
 
-/// What a refresh would put right.
+/// What a refresh would fix.
 #[derive(Default, PartialEq)]
 struct Needed {
     /// The servers that are listed despite an objection, or left out without one.

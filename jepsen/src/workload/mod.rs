@@ -77,7 +77,7 @@ pub struct RunContext {
     pub failover: failover::Records,
     /// The operator workload's current activity, or the error of its last command.
     pub occupied: Mutex<String>,
-    /// The allocation workload shares this for each write. Whoever holds it alone stops that stream of rule changes.
+    /// The allocation workload takes a read lock for each request. A write lock pauses it, and its changes of the rules.
     rule_changes: tokio::sync::RwLock<()>,
 }
 
