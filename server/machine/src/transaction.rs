@@ -308,8 +308,13 @@ impl<'a> Transaction<'a> {
             let node = derive::node_of(pod).unwrap_or_default();
             derive::claimed_addresses(pod, rules).into_iter().map(|address| (address, node.to_owned())).collect()
         };
+        // With its first probe, the pod of an outside machine may take that over from a node that is out of service.
+        let may_take_over = old.zip(new).is_some_and(|(old, new)| {
+            outside_machines::is_probed(old) != outside_machines::is_probed(new)
+                && outside_machines::is_outside(self.state, new)
+        });
         let [old, new] = [old, new].map(|pod| pod.map(claims).unwrap_or_default());
-        if old != new {
+        if old != new || may_take_over {
             // A pod on the node that owns an address takes it from the pods that came first.
             let new = new.into_iter().filter(|_| self.state.machine_version() >= LIMITS_VERSION);
             self.dirty.addresses.extend(old.into_iter().chain(new).map(|(address, _)| address));

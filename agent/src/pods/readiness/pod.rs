@@ -89,7 +89,7 @@ impl PodProber {
         let reporter = Arc::new(PodReporter {
             reports: context.reports.clone(),
             after_boot: context.after_boot.clone(),
-            waits_for_evidence: is_known_outside_machine(pod, &config),
+            waits_for_evidence: is_outside_machine(pod, &config),
             inner: Mutex::new(ReporterState {
                 template,
                 containers: states,
@@ -177,13 +177,11 @@ impl Drop for PodProber {
     }
 }
 
-/// Returns whether a workload file declares the pod at an address that is not this host's, and it has a readiness already.
-fn is_known_outside_machine(pod: &Pod, config: &ProbeConfig) -> bool {
+/// Returns whether a workload file declares the pod at an address that is not this host's.
+fn is_outside_machine(pod: &Pod, config: &ProbeConfig) -> bool {
     let workload = pod.metadata.as_ref().and_then(|metadata| WorkloadAnnotations::parse(&metadata.annotations));
     let is_from_file = workload.is_some_and(|workload| workload.source == Source::File);
-    let mut conditions = pod.status.iter().flat_map(|status| &status.conditions);
-    let has_readiness = conditions.any(|condition| condition.is_readiness());
-    is_from_file && has_readiness && config.target.as_ref().is_ok_and(|it| !it.is_node && !is_own_address(it.ip))
+    is_from_file && config.target.as_ref().is_ok_and(|it| !it.is_node && !is_own_address(it.ip))
 }
 
 fn is_held(local: Option<&LocalWorkload>) -> bool {
@@ -203,8 +201,8 @@ fn readiness_containers(spec: &PodSpec) -> impl Iterator<Item = &Container> {
 struct PodReporter {
     reports: Arc<PendingReports>,
     after_boot: Option<Arc<AfterBoot>>,
-    /// Set for a machine outside the cluster, which has kept running while this host was down. To report it as not ready
-    /// only because it has not been probed yet would take it out of its Services.
+    /// Set for a machine outside the cluster, which may be serving clients already. To report it as not ready only because
+    /// this node has not probed it yet would take it out of its Services.
     waits_for_evidence: bool,
     inner: Mutex<ReporterState>,
 }

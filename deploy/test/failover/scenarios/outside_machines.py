@@ -7,9 +7,8 @@ from deploy.test.failover.lab import BACKEND_PORT, NOT_IN_IPVS, scenario
 from deploy.test.failover.scenarios.endpoints import SHORT_LEASE
 from deploy.test.failover.scenarios.returns import boot_with_new_id
 
-PROBE = {"tcpSocket": {"port": BACKEND_PORT}, "periodSeconds": 1, "failureThreshold": 1}
-# After the boot, the delay lets the agent connect before its first probe.
-DELAYED_PROBE = {**PROBE, "initialDelaySeconds": 3}
+# The delay lets the drain come before the second node's first probe, and a booted agent connect before its own.
+PROBE = {"tcpSocket": {"port": BACKEND_PORT}, "periodSeconds": 1, "failureThreshold": 1, "initialDelaySeconds": 3}
 
 
 def ready_reason(lab, node):
@@ -33,15 +32,15 @@ def outside_machine(lab, has_second):
     machine = lab.add_host("machine", 50)
     backend = backend_process(machine, BACKEND_PORT).start()
 
-    def declare(node, probe):
-        write_workload(node.host, "db", BACKEND_PORT, address=machine.ip[4], readinessProbe=probe)
+    def declare(node):
+        write_workload(node.host, "db", BACKEND_PORT, address=machine.ip[4], readinessProbe=PROBE)
 
-    declare(declaring, DELAYED_PROBE)
+    declare(declaring)
     lab.start(agent_flags=SHORT_LEASE)
     address = lab.create_service("db", selector={"app": "db"}, ipFamilyPolicy="SingleStack")["spec"]["clusterIP"]
     lab.require("the endpoint", lambda: differs(ready_pods(lab), [f"db-{declaring.name}"]))
     if has_second:
-        declare(second, PROBE)
+        declare(second)
         lab.expect_output("the second pod waits", ["takes over"], "describe", "pod", f"db-{second.name}")
         lab.wait_until_programmed("db")
         why = lab.cluster.cli("why", "db", check=False)

@@ -15,12 +15,16 @@ fn world_with(declaring: &[&str], address: &str) -> World {
     world.node_up("n2", "192.168.0.2");
     world.create(service("web"));
     for node in declaring {
-        let mut pod = pod_on(node, &format!("db-{node}"), "web", address);
-        let annotations = [(SOURCE, "file"), (ORIGIN, "db.yaml"), (HASH, "1"), (MIRROR, "1")];
-        pod.metadata.as_mut().unwrap().annotations = labels(&annotations);
-        world.create(pod);
+        world.create(declared_pod(node, address));
     }
     world
+}
+
+fn declared_pod(node: &str, address: &str) -> Pod {
+    let mut pod = pod_on(node, &format!("db-{node}"), "web", address);
+    let annotations = [(SOURCE, "file"), (ORIGIN, "db.yaml"), (HASH, "1"), (MIRROR, "1")];
+    pod.metadata.as_mut().unwrap().annotations = labels(&annotations);
+    pod
 }
 
 fn only_endpoint(world: &World) -> Endpoint {
@@ -62,6 +66,26 @@ fn program_on_the_node_and_machine_that_failed_its_probe_are_lost_with_it() {
         world.expire("n1");
         let endpoint = only_endpoint(&world);
         assert!(endpoint.lost && !endpoint.unreachable, "{endpoint:?}");
+    }
+}
+
+#[test]
+fn another_node_takes_over_only_after_its_first_probe() {
+    for (is_drained_first, is_ready) in [(false, true), (true, true), (true, false)] {
+        let mut world = world_with(&["n1"], MACHINE);
+        if is_drained_first {
+            drain(&mut world, "n1");
+        }
+        let mut unprobed = declared_pod("n2", MACHINE);
+        unprobed.status.as_mut().unwrap().conditions.clear();
+        world.create(unprobed);
+        drain(&mut world, "n1");
+        let endpoint = only_endpoint(&world);
+        assert!(endpoint.node_name == "n1" && endpoint.serving, "{endpoint:?}");
+
+        world.report("db-n2", |report| report.ready = is_ready);
+        let endpoint = only_endpoint(&world);
+        assert!(endpoint.node_name == "n2" && endpoint.ready == is_ready, "{endpoint:?}");
     }
 }
 
