@@ -1,10 +1,11 @@
-//! Runs `iptables-save` and detects the tables that it omits.
+//! Runs `iptables-save`, and detects the tables that it omits or repeats.
 //!
 //! `iptables-save` omits a table that has rules only `nft` can read. Treating that table as empty would make every
 //! drift check rewrite all rules.
 
 use crate::kernel::KernelError;
 use crate::kernel::linux::program::run;
+use std::collections::BTreeSet;
 use std::path::Path;
 
 /// Runs `iptables-save`, whose name is `program("save")`, and returns its output.
@@ -29,7 +30,26 @@ pub(super) fn save(
             return Err(KernelError::Unreadable { table: table.to_owned() });
         }
     }
-    Ok(text)
+    Ok(without_repeated_tables(&text))
+}
+
+/// Keeps only the first copy of each table.
+///
+/// If another program loads a table meanwhile, iptables-legacy prints one of the others again. Its jumps would look like
+/// duplicates, and removing those would remove the only ones.
+fn without_repeated_tables(text: &str) -> String {
+    let mut tables = BTreeSet::new();
+    let mut is_repeated = false;
+    let mut kept = String::with_capacity(text.len());
+    for line in text.split_inclusive('\n') {
+        if line.starts_with('*') {
+            is_repeated = !tables.insert(line);
+        }
+        if !is_repeated {
+            kept.push_str(line);
+        }
+    }
+    kept
 }
 
 /// Returns the table's name if `line` reports that iptables cannot read a table.
@@ -40,7 +60,15 @@ fn parse_unreadable_table(line: &str) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
-    use super::parse_unreadable_table;
+    use super::{parse_unreadable_table, without_repeated_tables};
+
+    #[test]
+    fn repeated_table_counts_once() {
+        let filter = "*filter\n:FAIRLEAD-INPUT - [0:0]\n-A INPUT -j FAIRLEAD-INPUT\nCOMMIT\n";
+        let nat = "*nat\n-A OUTPUT -j FAIRLEAD-MARK\nCOMMIT\n";
+        assert_eq!(without_repeated_tables(&[filter, filter, nat].concat()), [filter, nat].concat());
+        assert_eq!(without_repeated_tables(&[nat, filter, filter].concat()), [nat, filter].concat());
+    }
 
     #[test]
     fn only_omitted_table_is_unreadable() {
