@@ -57,11 +57,17 @@ struct State {
 }
 
 impl State {
+    fn has_written(&self, family: Family) -> bool {
+        self.chain_texts.keys().any(|(written_family, ..)| *written_family == family)
+    }
+
     fn record_printed(&mut self, family: Family, written: &[Op], printed: &Lines) {
         for op in written {
             if let Op::Chain { family: op_family, table, name, lines } = op
                 && *op_family == family
                 && let Some(printed) = printed.get(&(*table, name.clone()))
+                // With another number of rules, the chain has been changed again and must not pass as intact.
+                && printed.len() == lines.len()
             {
                 let chain_text = ChainText { written: lines.clone(), printed: printed.clone() };
                 self.chain_texts.insert((family, *table, name.clone()), chain_text);
@@ -89,7 +95,7 @@ impl FixedRules {
             let text = match self.save(family) {
                 Err(error @ KernelError::Unreadable { .. }) => return Err(error),
                 // A host without IPv6 has no IPv6 rules. If it needs them, writing them fails later.
-                Err(_) if family == Family::V6 => continue,
+                Err(_) if family == Family::V6 && !self.state.locked().has_written(family) => continue,
                 saved => saved?,
             };
             let (mut chains, jumps) = parse_save_output(&text);
@@ -301,5 +307,20 @@ COMMIT
         let served = "-m set --match-set FAIRLEAD-SERVED dst,dst -j ACCEPT".to_owned();
         assert_eq!(chains, Lines::from([(key("FAIRLEAD-INPUT"), vec![served]), (key("FAIRLEAD-EMPTY"), vec![])]));
         assert_eq!(jumps, Lines::from([(key("INPUT"), vec!["-j FAIRLEAD-INPUT".to_owned()])]));
+    }
+
+    #[test]
+    fn chain_that_is_flushed_right_after_a_write_is_not_its_spelling() {
+        let (printed, _) = parse_save_output(SAVED);
+        let write = |name: &str| Op::Chain {
+            family: Family::V4,
+            table: Table::Filter,
+            name: name.to_owned(),
+            lines: vec!["-j ACCEPT".to_owned()],
+        };
+        let mut state = State::default();
+        state.record_printed(Family::V4, &[write("FAIRLEAD-INPUT"), write("FAIRLEAD-EMPTY")], &printed);
+        let known: Vec<&str> = state.chain_texts.keys().map(|(.., name)| name.as_str()).collect();
+        assert_eq!(known, ["FAIRLEAD-INPUT"]);
     }
 }
