@@ -30,8 +30,12 @@ pub(super) async fn maintain(shared_table: SharedTable, interfaces: watch::Recei
                 continue;
             }
             let new_keeper = || ChainKeeper::new(&inventory, &PROBES_CHAINS, keeper::default_iptables(family));
-            let chain = probe_answers::iptables_chain(family, &bridges);
-            let Err(error) = keepers.entry(family).or_insert_with(new_keeper).sync(&[chain]) else { continue };
+            let keeper = keepers.entry(family).or_insert_with(new_keeper);
+            let synced = keeper.list().and_then(|listing| {
+                let chain = probe_answers::iptables_chain(family, &bridges, &listing);
+                keeper.sync_from(listing, &[chain])
+            });
+            let Err(error) = synced else { continue };
             status = Status::Failed;
             if !has_warned {
                 has_warned = true;

@@ -14,7 +14,9 @@
 //! sequence number.
 
 use crate::kernel::catalog::PROBES_CHAIN;
-use crate::kernel::keeper::{Chain, Jump, Position, Set, Table, TableChain, match_service_flow, needs_no_escaping};
+use crate::kernel::keeper::{
+    Chain, Jump, Listing, Position, Set, Table, TableChain, match_service_flow, needs_no_escaping,
+};
 use crate::packet_path::headers::{DRY_PROBE_BITS, PROBE_KIND_MASK, PROBE_WINDOW};
 use crate::packet_path::marks::ANSWERED_MARK;
 use crate::packet_path::stages;
@@ -96,7 +98,7 @@ fn answer(family: Family) -> Vec<String> {
 /// Returns the same for the `filter` table. `bridges` are the host's bridges that lead to other hosts.
 ///
 /// The chain comes first, because Fairlead's other chains accept Service traffic ahead of the firewall's rules.
-pub(crate) fn iptables_chain(family: Family, bridges: &[String]) -> Chain {
+pub(crate) fn iptables_chain(family: Family, bridges: &[String], listing: &Listing) -> Chain {
     let mut rules = Vec::new();
     // A reset on a bridge may come from the endpoint's addresses. Such probes go on, and their sender backs off.
     for bridge in bridges.iter().filter(|name| needs_no_escaping(name)) {
@@ -118,5 +120,18 @@ pub(crate) fn iptables_chain(family: Family, bridges: &[String]) -> Chain {
         matches: "-p tcp -m tcp --tcp-flags FIN,SYN,RST,ACK SYN".to_owned(),
         position: Position::First,
     };
-    Chain { name: PROBES_CHAIN.into(), rules, jumps: ["INPUT", "FORWARD", "OUTPUT"].map(jump).into() }
+    let mut jumps = vec![jump("INPUT"), jump("FORWARD")];
+    // At the end of a reload, firewalld inserts a rule that rejects ::1 as the fourth of OUTPUT. Its rule that accepts
+    // loopback still comes before that one if the data plane has added a jump meanwhile, but not if there are two.
+    if !is_reloading(listing) {
+        jumps.push(jump("OUTPUT"));
+    }
+    Chain { name: PROBES_CHAIN.into(), rules, jumps }
+}
+
+/// Returns whether OUTPUT drops every packet, as it does while a firewall reloads its rules.
+fn is_reloading(listing: &Listing) -> bool {
+    // The second name is that of iptables mode, whose prefix can be configured.
+    let is_ours = |rule: &&str| rule.contains("-j FAIRLEAD-") || rule.contains("-FW-NEWOUTPUT");
+    listing.has_drop_policy("OUTPUT") && listing.rules("OUTPUT").iter().all(is_ours)
 }

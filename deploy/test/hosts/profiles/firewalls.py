@@ -13,6 +13,15 @@ from deploy.test.hosts.traffic import flows
 
 DNAT_PORT = 2222
 IPTABLES = {4: "iptables", 6: "ip6tables"}
+# An ip6tables-restore that holds firewalld's default rules back until the agent has repaired its own.
+SLOW_RESTORE = """#!/bin/sh
+rules=$(cat)
+is_repaired() { ip6tables -w -S INPUT | grep -q "$1"; }
+case $rules in *"-N RFC3964_IPv4"*)
+  until is_repaired FAIRLEAD-INPUT && is_repaired FAIRLEAD-PROBES; do sleep 1; done
+esac
+printf '%s\\n' "$rules" | ip6tables-legacy-restore "$@"
+"""
 
 
 def foreign_dnat(case, passes=False):
@@ -116,6 +125,17 @@ def start_firewalld(case, *ports):
     wait_for("firewalld", lambda: case.n1.run("firewall-cmd", "--state", check=False).returncode == 0)
 
 
+def reload_slowly(case):
+    """Lets the agent repair its rules in the middle of a reload of firewalld's iptables backend."""
+    program = Path("/etc/alternatives/ip6tables-restore")
+    program.unlink()
+    program.write_text(SLOW_RESTORE)
+    program.chmod(0o755)
+    # The command may give up waiting before the daemon is done.
+    case.n1.run("firewall-cmd", "--reload", check=False)
+    wait_for("the reload", lambda: "-P OUTPUT ACCEPT" in case.n1.run("ip6tables", "-w", "-S", "OUTPUT").stdout)
+
+
 @profile("firewalld", "firewalld, with a reload and a complete reload")
 def firewalld(case):
     case.build()
@@ -127,6 +147,9 @@ def firewalld(case):
         case.n1.run("firewall-cmd", flag)
         case.expect_working(f"after firewall-cmd {flag}", paths)
         case.expect_node_dns(f"after firewall-cmd {flag}", case.inner)
+    if case.in_vm:
+        reload_slowly(case)
+        case.expect_working("after a slow reload", paths)
 
 
 @profile("firewalld-closed-port", "firewalld without the backend's port", enable=start_firewalld)
