@@ -36,6 +36,45 @@ def rollback(lab):
     lab.expect_refusal("a search list that musl would lose", "search line")
 
 
+@scenario("lease-during-install", "a DHCP client writes /etc/resolv.conf while an install runs, or is undone")
+def lease_during_install(lab):
+    records = zone({"example.com": OUTSIDE_DOMAINS["example.com"]})
+    verified = "verified.example.com"
+    upstream = lab.add_scripted(records)
+    RESOLV_CONF.write_text(f"nameserver {upstream.address}\n")
+    lab.start()
+
+    def lease(domain):
+        return f"nameserver {upstream.address}\nsearch {domain}\n"
+
+    def renew_before_the_change(name):
+        if name == verified:
+            upstream.script = records
+            RESOLV_CONF.write_text(lease("first.example"))
+        return records(name)
+
+    upstream.script = renew_before_the_change
+    lab.install(f"--verify={verified}")
+    lab.expect("the install starts again", differs(name_servers()[0], NODE_LOCAL))
+    lab.uninstall()
+    lab.expect("uninstall restores the lease", differs(RESOLV_CONF.read_text(), lease("first.example")))
+
+    no_records = zone({})
+    lost = "lost.example.com"
+
+    def renew_after_the_change(name):
+        if name != lost or NODE_LOCAL not in name_servers():
+            return records(name)
+        # The name disappears, which makes the install undo its change.
+        upstream.script = no_records
+        RESOLV_CONF.write_text(lease("second.example"))
+        return no_records(name)
+
+    upstream.script = renew_after_the_change
+    expect_text(lab, "the install is undone", "made look-ups worse", lab.install(f"--verify={lost}", check=False))
+    lab.expect("the lease stays", differs(RESOLV_CONF.read_text(), lease("second.example")))
+
+
 @scenario("hidden-name", "a Service with the short name of one of the host's machines")
 def hidden_name(lab):
     lab.start()
