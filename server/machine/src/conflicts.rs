@@ -77,7 +77,11 @@ pub(super) fn pods_to_update(state: &State, address: IpAddr, now: &str) -> Vec<P
     let claimants: Vec<ObjectRef> = state.pods_with_address(address).collect();
     let pods: Vec<&Pod> = claimants.iter().filter_map(|object| object.as_pod()).collect();
     let claiming_pods = || pods.iter().copied().filter(|pod| node_exists(state, pod));
-    let rank = |pod: &&Pod| (Reverse(claim(state, pod, address)), is_blocked(pod, condition_type), creation_order(pod));
+    let rank = |pod: &&Pod| {
+        let is_blocked = is_blocked(pod, condition_type);
+        let claim = if is_blocked { challenge(state, pod, address) } else { claim(state, pod, address) };
+        (Reverse(claim), is_blocked, creation_order(pod))
+    };
     let holder_node = claiming_pods().min_by_key(rank).and_then(node_of);
     let holder_pod = claiming_pods().find(|pod| node_of(pod) == holder_node);
     let mut changed = Vec::new();
@@ -166,7 +170,7 @@ fn find_address_conflict(state: &State, pod: &Pod, address: IpAddr) -> Option<Co
         node_of(other) != node_of(pod)
             && !is_blocked(other, condition_type)
             && node_exists(state, other)
-            && claim(state, other, address) >= claim(state, pod, address)
+            && claim(state, other, address) >= challenge(state, pod, address)
     });
     candidates.next().map(|other| Conflict::new(state, pod, other, address))
 }
@@ -236,6 +240,13 @@ fn claim(state: &State, pod: &Pod, address: IpAddr) -> Claim {
         ownership: ownership(state, node_of(pod).unwrap_or_default(), address),
         is_in_service: !outside_machines::needs_successor(state, pod),
     }
+}
+
+/// Returns the claim of a pod that does not hold the address.
+fn challenge(state: &State, pod: &Pod, address: IpAddr) -> Claim {
+    let mut claim = claim(state, pod, address);
+    claim.is_in_service &= !outside_machines::awaits_probe(state, pod);
+    claim
 }
 
 fn is_blocked(pod: &Pod, condition: &str) -> bool {

@@ -76,6 +76,10 @@ fn mark_pods(txn: &mut Transaction<'_>, node: &str, not_ready: &Condition, repla
     let pods: Vec<ObjectRef> = txn.state.pods_on_node(node).collect();
     for pod in pods.iter().filter_map(|object| object.as_pod()).filter(|pod| !derive::is_finished(pod)) {
         let is_outside = outside_machines::is_outside(txn.state, pod);
+        // A machine that has never been in service does not become a last resort.
+        if is_outside && !outside_machines::has_readiness(pod) {
+            continue;
+        }
         let mut pod = pod.clone();
         let status = pod.status.get_or_insert_default();
         if !status.conditions.iter().any(has_own_reason) {

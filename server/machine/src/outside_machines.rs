@@ -44,14 +44,24 @@ pub(crate) fn is_out_of_service(node: &Node) -> bool {
 }
 
 /// Returns whether `pod` has a readiness. An agent reports none for an outside machine before its first probe.
-pub(crate) fn is_probed(pod: &Pod) -> bool {
+pub(crate) fn has_readiness(pod: &Pod) -> bool {
     pod.status.iter().flat_map(|status| &status.conditions).any(|condition| condition.is_readiness())
 }
 
-/// Returns whether `pod` is an outside machine whose node cannot vouch for it, so that another node's pod is preferred.
+/// Returns whether the readiness of `pod` comes from a probe, and not from an outage of its node.
+pub(crate) fn is_probed(pod: &Pod) -> bool {
+    has_readiness(pod) && !derive::is_on_unreachable_host(pod)
+}
+
+/// Returns whether `pod` is an outside machine that the same pod of another node should take over.
 pub(crate) fn needs_successor(state: &State, pod: &Pod) -> bool {
     let node = derive::node_of(pod).and_then(|name| state.node(name));
-    (node.is_some_and(is_out_of_service) || !is_probed(pod)) && is_outside(state, pod)
+    node.is_some_and(is_out_of_service) && is_outside(state, pod)
+}
+
+/// Returns whether `pod` is an outside machine that cannot take over yet, because it would refuse the clients.
+pub(crate) fn awaits_probe(state: &State, pod: &Pod) -> bool {
+    !is_probed(pod) && is_outside(state, pod)
 }
 
 /// Undoes what the loss or the drain of their node has done to the `endpoints` of outside machines that nobody probes.

@@ -27,6 +27,12 @@ fn declared_pod(node: &str, address: &str) -> Pod {
     pod
 }
 
+fn unprobed_pod(node: &str) -> Pod {
+    let mut pod = declared_pod(node, MACHINE);
+    pod.status.as_mut().unwrap().conditions.clear();
+    pod
+}
+
 fn only_endpoint(world: &World) -> Endpoint {
     let record = world.get(Kind::Endpoints, "web").unwrap();
     let [endpoint] = &record.as_endpoints().unwrap().endpoints[..] else { panic!("{record:?}") };
@@ -76,9 +82,7 @@ fn another_node_takes_over_only_after_its_first_probe() {
         if is_drained_first {
             drain(&mut world, "n1");
         }
-        let mut unprobed = declared_pod("n2", MACHINE);
-        unprobed.status.as_mut().unwrap().conditions.clear();
-        world.create(unprobed);
+        world.create(unprobed_pod("n2"));
         drain(&mut world, "n1");
         let endpoint = only_endpoint(&world);
         assert!(endpoint.node_name == "n1" && endpoint.serving, "{endpoint:?}");
@@ -87,6 +91,37 @@ fn another_node_takes_over_only_after_its_first_probe() {
         let endpoint = only_endpoint(&world);
         assert!(endpoint.node_name == "n2" && endpoint.ready == is_ready, "{endpoint:?}");
     }
+}
+
+#[test]
+fn node_in_service_keeps_the_machine_if_another_probes_first() {
+    let mut world = world_with(&[], MACHINE);
+    world.create(unprobed_pod("n1"));
+    world.create(unprobed_pod("n2"));
+    world.report("db-n2", |report| report.ready = false);
+    world.report("db-n1", |_| {});
+    let endpoint = only_endpoint(&world);
+    assert!(endpoint.node_name == "n1" && endpoint.ready, "{endpoint:?}");
+}
+
+#[test]
+fn node_that_returns_takes_over_only_after_a_probe() {
+    let mut world = world_with(&["n1", "n2"], MACHINE);
+    world.expire("n2");
+    drain(&mut world, "n1");
+    world.node_up("n2", "192.168.0.2");
+    assert_eq!(only_endpoint(&world).node_name, "n1");
+    world.report("db-n2", |_| {});
+    assert_eq!(only_endpoint(&world).node_name, "n2");
+}
+
+#[test]
+fn machine_that_was_never_probed_is_no_last_resort() {
+    let mut world = world_with(&[], MACHINE);
+    world.create(unprobed_pod("n1"));
+    world.expire_with("n1", NodeOutage::HostUnreachable, &[]);
+    let endpoint = only_endpoint(&world);
+    assert!(!endpoint.serving && !endpoint.unreachable, "{endpoint:?}");
 }
 
 #[test]
