@@ -25,6 +25,7 @@ use crate::history::{Answer, Call, Operation};
 use crate::hosts::Host;
 use crate::random::Random;
 use fairlead_proto::lock::MutexExt as _;
+use std::panic::AssertUnwindSafe;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -78,7 +79,8 @@ pub struct RunContext {
     /// The operator workload's current activity, or the error of its last command.
     pub occupied: Mutex<String>,
     /// The allocation workload takes a read lock for each request. A write lock pauses it, and its changes of the rules.
-    rule_changes: tokio::sync::RwLock<()>,
+    /// The lock guards no data, so a panic leaves nothing inconsistent.
+    rule_changes: AssertUnwindSafe<tokio::sync::RwLock<()>>,
 }
 
 impl RunContext {
@@ -107,7 +109,7 @@ impl RunContext {
             large_service: Mutex::default(),
             failover: failover::Records::default(),
             occupied: Mutex::default(),
-            rule_changes: tokio::sync::RwLock::default(),
+            rule_changes: AssertUnwindSafe::default(),
         }
     }
 

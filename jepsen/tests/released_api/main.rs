@@ -26,6 +26,12 @@ use fairlead_server::machine::State;
 use hickory_proto::op::ResponseCode;
 use hickory_proto::rr::RecordType;
 
+// A private field can take these traits away from a released type.
+const _: fn() = || {
+    fn is_unwind_safe<T: std::panic::UnwindSafe + std::panic::RefUnwindSafe>() {}
+    is_unwind_safe::<fairlead_jepsen::workload::RunContext>();
+};
+
 #[test]
 fn released_dns_api_answers_from_a_state() {
     let zone = Zone::new("cluster.local", 5).unwrap();
