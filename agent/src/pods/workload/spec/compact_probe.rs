@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 const SYNTAX: &str =
     "http:[PORT]/PATH, https:[PORT]/PATH, tcp:[PORT], half-open:[PORT], grpc:[PORT][/SERVICE] or exec:COMMAND";
 
-/// Parses one of the forms in [`SYNTAX`] into a probe as a workload file has it. The port defaults to `default_port`.
+/// Parses one of the forms in `SYNTAX` into a probe as a workload file has it. The port defaults to `default_port`.
 ///
 /// # Errors
 /// Returns a one-line message if the value has none of the forms.
