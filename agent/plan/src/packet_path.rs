@@ -74,7 +74,7 @@ pub mod stages {
     pub const MARK_RETRIES: Stage = nat(ENTRY, -101);
     /// After every translation, and before a connection without an endpoint is counted or refused.
     pub const WAIT_FOR_ENDPOINT: Stage = nat(ENTRY, 998);
-    /// After every translation, and before [`REFUSE`].
+    /// After every translation, and before `REFUSE`.
     pub const COUNT_UNSERVED: Stage = nat(ENTRY, 999);
     /// After conntrack, and before [`HANDOFF`] and the host's firewall.
     pub const SPREAD_SEGMENTS: Stage = filter(PREROUTING, -170);

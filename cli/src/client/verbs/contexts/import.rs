@@ -34,6 +34,7 @@ pub struct ImportArgs {
     /// File from `fairlead user create` or `fairlead kubeconfig`, or - for standard input
     file: PathBuf,
     /// Name of the new context [default: USER@SERVER]
+    #[allow(rustdoc::broken_intra_doc_links, reason = "the brackets are part of the help")]
     #[arg(long, value_parser = parse_name)]
     name: Option<String>,
 }
