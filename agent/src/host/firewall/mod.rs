@@ -132,7 +132,7 @@ impl Firewall {
             let elapsed = started.elapsed();
             // However often the firewall changes, syncing takes at most half of the time.
             sleep(MIN_PAUSE.max(elapsed)).await;
-            let interval = if must_poll { LEGACY_INTERVAL.max(elapsed * POLL_FACTOR) } else { RESYNC_INTERVAL };
+            let interval = if must_poll { poll_interval(elapsed) } else { RESYNC_INTERVAL };
             // A legacy table can appear at any time. Checking for one only reads a file.
             let legacy_appears = async {
                 loop {
@@ -351,4 +351,22 @@ pub fn remove_accept_chains() -> Result<(), KernelError> {
     keeper::remove_chains(&catalog::DOCKER_RAW_CHAINS)?;
     keeper::remove_chains(&catalog::CONFINED_CHAINS)?;
     keeper::remove_chains(&catalog::ACCEPT_CHAINS)
+}
+
+/// Returns the time until the next poll, after one that took `elapsed`.
+///
+/// A poll is also slow while the host is overloaded. Without the upper limit, a ban would then take minutes to apply.
+fn poll_interval(elapsed: Duration) -> Duration {
+    (elapsed * POLL_FACTOR).clamp(LEGACY_INTERVAL, RESYNC_INTERVAL)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn slow_poll_delays_the_next_by_at_most_a_minute() {
+        let intervals = [0, 1, 30].map(|seconds| poll_interval(Duration::from_secs(seconds)).as_secs());
+        assert_eq!(intervals, [2, 10, 60]);
+    }
 }
