@@ -135,3 +135,24 @@ fn is_reloading(listing: &Listing) -> bool {
     let is_ours = |rule: &&str| rule.contains("-j FAIRLEAD-") || rule.contains("-FW-NEWOUTPUT");
     listing.has_drop_policy("OUTPUT") && listing.rules("OUTPUT").iter().all(is_ours)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn jumps_from_output(listed: &[&str]) -> bool {
+        let chain = iptables_chain(Family::V6, &[], &Listing(listed.join("\n")));
+        chain.jumps.iter().any(|jump| jump.from == "OUTPUT")
+    }
+
+    #[test]
+    fn jump_from_output_waits_for_the_end_of_a_reload() {
+        let ipvs_mode = "-A OUTPUT -j FAIRLEAD-OUTPUT";
+        let iptables_mode = "-A OUTPUT -m conntrack --ctstate NEW -j KUBE-FW-NEWOUTPUTLTG52ES";
+        for data_plane in [ipvs_mode, iptables_mode] {
+            assert!(!jumps_from_output(&["-P OUTPUT DROP", data_plane]));
+            assert!(jumps_from_output(&["-P OUTPUT DROP", data_plane, "-A OUTPUT -o lo -j ACCEPT"]));
+            assert!(jumps_from_output(&["-P OUTPUT ACCEPT", data_plane]));
+        }
+    }
+}
