@@ -6,7 +6,7 @@ use crate::client::diagnosis::findings::{Finding, Level};
 use crate::client::diagnosis::health::Health;
 use crate::client::ui::route::{MAX_VALUE_CHARS, Page, Route};
 use jiff::Timestamp;
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::collections::BTreeMap;
 
 /// Number of rows or endpoints on one page.
@@ -18,7 +18,7 @@ pub const MAX_TEXT_CHARS: usize = 1_000;
 
 impl Context<'_> {
     /// Renders a state as a word, which the style sheet gives a symbol and a colour. Old data is never shown as good.
-    pub fn badge(&self, level: Level, label: &str) -> Markup {
+    pub fn badge(&self, level: Level, label: &str) -> Html {
         if level == Level::Ok && !self.is_live() {
             return unknown_badge();
         }
@@ -26,12 +26,12 @@ impl Context<'_> {
     }
 
     /// Renders the health of a Service or node.
-    pub fn health_badge(&self, health: Health) -> Markup {
+    pub fn health_badge(&self, health: Health) -> Html {
         if self.is_live() { self.badge(health.level(), health.label()) } else { unknown_badge() }
     }
 
     /// Renders findings as a list, the most severe first.
-    pub fn findings<'a>(&self, findings: impl IntoIterator<Item = &'a Finding>) -> Markup {
+    pub fn findings<'a>(&self, findings: impl IntoIterator<Item = &'a Finding>) -> Html {
         let mut findings: Vec<&Finding> = findings.into_iter().collect();
         findings.sort_by_key(|finding| match finding.level {
             Level::Wrong => 0,
@@ -44,7 +44,7 @@ impl Context<'_> {
     }
 
     /// Renders one item of a list of findings.
-    pub fn finding(&self, finding: &Finding) -> Markup {
+    pub fn finding(&self, finding: &Finding) -> Html {
         let (level, label) = match finding.level {
             Level::Ok => (Level::Ok, "Passed"),
             Level::Note if finding.is_partial => (Level::Warn, "Partial"),
@@ -63,7 +63,7 @@ impl Context<'_> {
 
     /// Returns the items on the requested page, or on the last one if the list has become shorter, and the links to
     /// the others.
-    pub fn paginate<'a, T>(&self, items: &'a [T]) -> (&'a [T], Markup) {
+    pub fn paginate<'a, T>(&self, items: &'a [T]) -> (&'a [T], Html) {
         let last_index = items.len().saturating_sub(1) / PAGE_SIZE;
         let index = self.route.page_index.min(last_index);
         let (start, end) = (index * PAGE_SIZE, items.len().min((index + 1) * PAGE_SIZE));
@@ -81,7 +81,7 @@ impl Context<'_> {
     }
 
     /// Renders the search form of a list, with further `filters`.
-    pub fn search_form(&self, placeholder: &str, filters: &Markup) -> Markup {
+    pub fn search_form(&self, placeholder: &str, filters: &Html) -> Html {
         html! {
             form #filters role="search" action=(self.route.page.path()) {
                 input #search type="search" name="q" value=(self.route.search)
@@ -95,11 +95,11 @@ impl Context<'_> {
 }
 
 /// Renders a state that is not known.
-pub fn unknown_badge() -> Markup {
+pub fn unknown_badge() -> Html {
     html! { span .badge.unknown { "Unknown" } }
 }
 
-fn details(finding: &Finding) -> Markup {
+fn details(finding: &Finding) -> Html {
     // `why` prints no hints, so some of its findings repeat theirs as a detail.
     let is_hint = |detail: &&String| detail.split_once(": ").is_some_and(|(_, rest)| rest == finding.hint);
     let lines: Vec<&String> = finding.details.iter().filter(|detail| !is_hint(detail)).collect();
@@ -114,7 +114,7 @@ fn details(finding: &Finding) -> Markup {
 }
 
 /// Renders the hint of a finding, which is a command or a sentence. Renders nothing if it is empty.
-pub fn hint(text: &str) -> Markup {
+pub fn hint(text: &str) -> Html {
     let is_command = ["fairlead ", "sudo ", "journalctl "].iter().any(|program| text.starts_with(program));
     html! {
         @if !text.is_empty() { p .hint { "Hint: " @if is_command { code { (text) } } @else { (with_code(text)) } } }
@@ -122,7 +122,7 @@ pub fn hint(text: &str) -> Markup {
 }
 
 /// Renders a finding as one line and its first detail, for a row of a list.
-pub fn brief(finding: &Finding) -> Markup {
+pub fn brief(finding: &Finding) -> Html {
     html! {
         p .text { (finding.text) }
         @if let Some(detail) = finding.details.first() { p .muted { (detail) } }
@@ -130,19 +130,19 @@ pub fn brief(finding: &Finding) -> Markup {
 }
 
 /// Renders text in which backticks enclose commands.
-pub fn with_code(text: &str) -> Markup {
+pub fn with_code(text: &str) -> Html {
     html! {
         @for (index, part) in text.split('`').enumerate() { @if index % 2 == 1 { code { (part) } } @else { (part) } }
     }
 }
 
 /// Renders a section with a heading.
-pub fn card(id: &str, heading: &str, content: &Markup) -> Markup {
+pub fn card(id: &str, heading: &str, content: &Html) -> Html {
     html! { section .card id=(id) { h2 { (heading) } (content) } }
 }
 
 /// Renders a table that scrolls sideways on a narrow screen.
-pub fn table(columns: &[&str], rows: &Markup) -> Markup {
+pub fn table(columns: &[&str], rows: &Html) -> Html {
     html! {
         div .scroll {
             table {
@@ -154,7 +154,7 @@ pub fn table(columns: &[&str], rows: &Markup) -> Markup {
 }
 
 /// Renders labels or annotations as a section.
-pub fn key_values(id: &str, heading: &str, entries: &BTreeMap<String, String>) -> Markup {
+pub fn key_values(id: &str, heading: &str, entries: &BTreeMap<String, String>) -> Html {
     let content = html! {
         @if entries.is_empty() { p .muted { "None" } }
         dl .pairs.mono {
@@ -168,12 +168,12 @@ pub fn key_values(id: &str, heading: &str, entries: &BTreeMap<String, String>) -
 }
 
 /// Renders a link to a node's page.
-pub fn node_link(name: &str) -> Markup {
+pub fn node_link(name: &str) -> Html {
     html! { a href=(Page::Node(name.to_owned()).path()) { (name) } }
 }
 
 /// Explains why members and nodes are not shown.
-pub fn restricted() -> Markup {
+pub fn restricted() -> Html {
     let text = "Members, alarms and nodes are visible only with a cluster-wide role. An administrator can grant one \
                 with `fairlead auth bind user:NAME --role viewer`.";
     html! { p #restricted .card { (with_code(text)) } }

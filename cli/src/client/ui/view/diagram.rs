@@ -7,10 +7,10 @@ use crate::client::diagnosis::findings::Level;
 use crate::client::diagnosis::why::ServiceFacts;
 use crate::client::model::objects::ServiceEntry;
 use fairlead_proto::v1::{AddressAssignment, ServicePort, ServiceSpec, int_or_string};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Renders the diagram as a section.
-pub fn render(context: &Context<'_>, entry: &ServiceEntry, facts: &ServiceFacts) -> Markup {
+pub fn render(context: &Context<'_>, entry: &ServiceEntry, facts: &ServiceFacts) -> Html {
     let spec = entry.spec();
     let is_alias = spec.is_external_name();
     let (groups, pager) = endpoints::render(context, facts);
@@ -45,7 +45,7 @@ pub fn render(context: &Context<'_>, entry: &ServiceEntry, facts: &ServiceFacts)
     }
 }
 
-fn addresses(context: &Context<'_>, entry: &ServiceEntry) -> Markup {
+fn addresses(context: &Context<'_>, entry: &ServiceEntry) -> Html {
     let spec = entry.spec();
     let balanced: Vec<&String> = entry.load_balancer_addresses().collect();
     html! {
@@ -79,7 +79,7 @@ fn addresses(context: &Context<'_>, entry: &ServiceEntry) -> Markup {
     }
 }
 
-fn owner(context: &Context<'_>, assignment: &AddressAssignment) -> Markup {
+fn owner(context: &Context<'_>, assignment: &AddressAssignment) -> Html {
     html! {
         @if assignment.nodes.is_empty() { (context.badge(Level::Wrong, "Not announced")) } @else { "announced by " }
         @for (index, node) in assignment.nodes.iter().enumerate() {
@@ -91,7 +91,7 @@ fn owner(context: &Context<'_>, assignment: &AddressAssignment) -> Markup {
     }
 }
 
-fn port_mapping(port: &ServicePort) -> Markup {
+fn port_mapping(port: &ServicePort) -> Html {
     html! {
         dd {
             @if !port.name.is_empty() { span .muted { (port.name) ": " } }

@@ -9,7 +9,7 @@ use crate::client::diagnosis::why::ejections::describe_reason;
 use crate::client::diagnosis::why::pods::not_ready_reason;
 use fairlead_agent::plan::internal::EndpointState;
 use fairlead_proto::v1::{Endpoint, Pod};
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
@@ -55,7 +55,7 @@ struct Item<'a> {
 }
 
 /// Renders the groups of endpoints, and the links to the other pages.
-pub fn render(context: &Context<'_>, facts: &ServiceFacts) -> (Markup, Markup) {
+pub fn render(context: &Context<'_>, facts: &ServiceFacts) -> (Html, Html) {
     let mut items = rate_endpoints(facts);
     let mut totals: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
     for Item { endpoint, .. } in &items {
@@ -139,7 +139,7 @@ fn rate_endpoints(facts: &ServiceFacts) -> Vec<Item<'_>> {
     items
 }
 
-fn endpoint(context: &Context<'_>, facts: &ServiceFacts, item: &Item<'_>) -> Markup {
+fn endpoint(context: &Context<'_>, facts: &ServiceFacts, item: &Item<'_>) -> Html {
     let Item { endpoint, state, ejections, .. } = item;
     let (level, label) = state.badge();
     let pods = context.model.objects.namespaces.get(&facts.namespace).map(|contents| &contents.pods);
@@ -192,7 +192,7 @@ pub fn is_deleted(pod: &Pod) -> bool {
 
 /// Renders the complete output of a pod's failed probe, or else why the pod is not ready. Agents report no output of a
 /// probe that passes.
-pub fn probe_output(pod: &Pod) -> Markup {
+pub fn probe_output(pod: &Pod) -> Html {
     let conditions = pod.status.iter().flat_map(|status| &status.conditions);
     let mut failed = conditions.filter(|it| it.is_readiness() && !it.is_true() && !it.message.is_empty());
     html! {

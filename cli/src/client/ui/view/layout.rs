@@ -5,13 +5,13 @@ use super::{Context, Rendered};
 use crate::client::failure::CONNECT_PREFIX;
 use crate::client::model::freshness::Connection;
 use crate::client::ui::route::Page;
-use maud::{DOCTYPE, Markup, html};
+use maud::{DOCTYPE, Html, html};
 
 /// Returns a complete document that keeps itself current.
 pub fn document(rendered: &Rendered) -> String {
     let body = html! {
         noscript { p .banner { "JavaScript is off, so this page shows only the moment at which it was loaded." } }
-        (rendered.html)
+        (Html::from_already_escaped(rendered.html.clone()))
         script type="module" src="/assets/ui.js" {}
     };
     wrap(&rendered.title, &body)
@@ -26,7 +26,7 @@ pub fn error_document(title: &str, advice: &str) -> String {
     wrap(&format!("{title} · Fairlead"), &body)
 }
 
-fn wrap(title: &str, body: &Markup) -> String {
+fn wrap(title: &str, body: &Html) -> String {
     let document = html! {
         (DOCTYPE)
         html lang="en" {
@@ -43,12 +43,12 @@ fn wrap(title: &str, body: &Markup) -> String {
     document.into_string()
 }
 
-fn brand() -> Markup {
+fn brand() -> Html {
     html! { span .brand { img src="/assets/icon.svg" alt="" width="22" height="22"; "Fairlead" } }
 }
 
 /// Puts `content` below the header and the banner.
-pub(super) fn page(context: &Context<'_>, content: &Markup) -> Markup {
+pub(super) fn page(context: &Context<'_>, content: &Html) -> Html {
     let (current, is_below) = match &context.route.page {
         Page::Service(..) => (&Page::Services, true),
         Page::Node(_) => (&Page::Nodes, true),
@@ -83,7 +83,7 @@ pub(super) fn page(context: &Context<'_>, content: &Markup) -> Markup {
     }
 }
 
-fn banner(context: &Context<'_>) -> Markup {
+fn banner(context: &Context<'_>) -> Html {
     let (headline, cause) = match &context.connection {
         Connection::Loading | Connection::Live => return html! {},
         Connection::Reconnecting => ("Reconnecting to the servers.", context.model.freshness.last_error.clone()),

@@ -25,26 +25,15 @@ pub use layout::{document, error_document};
 use super::route::{Page, Route};
 use crate::client::model::Model;
 use crate::client::model::freshness::Connection;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde::Serialize;
 
 /// A rendered page. The event stream sends it as JSON.
-#[derive(Clone, Debug, Serialize)]
+#[derive(Clone, Debug, PartialEq, Serialize)]
 pub struct Rendered {
     title: String,
-    /// The element `#page`, which holds everything visible.
-    #[serde(serialize_with = "serialize_markup")]
-    html: Markup,
-}
-
-impl PartialEq for Rendered {
-    fn eq(&self, other: &Self) -> bool {
-        (&self.title, &self.html.0) == (&other.title, &other.html.0)
-    }
-}
-
-fn serialize_markup<S: serde::Serializer>(markup: &Markup, serializer: S) -> Result<S::Ok, S::Error> {
-    serializer.serialize_str(&markup.0)
+    /// The element `#page`, which holds everything visible. It comes from a template, which has escaped all text.
+    html: String,
 }
 
 /// The inputs of one rendering.
@@ -76,10 +65,10 @@ pub fn render(model: &Model, route: &Route, now: i64) -> Rendered {
         Page::Nodes => nodes::render(&context),
         Page::Node(name) => node::render(&context, name),
     };
-    Rendered { title: format!("{title} · Fairlead"), html: layout::page(&context, &content) }
+    Rendered { title: format!("{title} · Fairlead"), html: layout::page(&context, &content).into_string() }
 }
 
-fn placeholder(title: &str, text: &str) -> Markup {
+fn placeholder(title: &str, text: &str) -> Html {
     html! { h1 { (title) } p #placeholder .muted { (text) } }
 }
 

@@ -9,13 +9,13 @@ use crate::client::model::nodes::NodeReport;
 use crate::client::ui::route::Page;
 use fairlead_proto::model::workload::{ORIGIN, SOURCE};
 use fairlead_proto::v1::{HistoryEvent, HostCondition, HostConditionState, Kind, Pod};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Maximum number of warnings listed.
 const MAX_WARNINGS: usize = 10;
 
 /// Renders the page.
-pub fn render(context: &Context<'_>, name: &str) -> Markup {
+pub fn render(context: &Context<'_>, name: &str) -> Html {
     let model = context.model;
     let breadcrumb = html! { p .breadcrumb { a href=(Page::Nodes.path()) { "Nodes" } } };
     let Some(node) = model.status.iter().flat_map(|status| &status.nodes).find(|node| node.name == name) else {
@@ -48,7 +48,7 @@ pub fn render(context: &Context<'_>, name: &str) -> Markup {
     }
 }
 
-fn dataplane(context: &Context<'_>, report: &NodeReport) -> Markup {
+fn dataplane(context: &Context<'_>, report: &NodeReport) -> Html {
     let node = report.progress;
     let inspection = context.model.details.inspection.as_ref().filter(|_| report.inspected.is_some());
     let spec = context.model.objects.nodes.get(&node.name).and_then(|node| node.spec.as_ref());
@@ -70,7 +70,7 @@ fn dataplane(context: &Context<'_>, report: &NodeReport) -> Markup {
     }
 }
 
-fn conditions(context: &Context<'_>, report: &NodeReport) -> Markup {
+fn conditions(context: &Context<'_>, report: &NodeReport) -> Html {
     let node = report.progress;
     if node.host_conditions.is_empty() {
         return html! { p .muted { "The agent has reported none." } };
@@ -97,7 +97,7 @@ fn conditions(context: &Context<'_>, report: &NodeReport) -> Markup {
     table(&["State", "Condition", "Reason", "Message"], &html! { @for condition in sorted { (row(condition)) } })
 }
 
-fn workloads(context: &Context<'_>, report: &NodeReport) -> Markup {
+fn workloads(context: &Context<'_>, report: &NodeReport) -> Html {
     let (model, name) = (context.model, &report.progress.name);
     let mut pods: Vec<_> = nodes::pods(model).filter(|(_, node, _)| *node == name).collect();
     pods.sort_by_cached_key(|(_, _, pod)| not_ready_reason(pod).is_none());
@@ -137,7 +137,7 @@ fn workloads(context: &Context<'_>, report: &NodeReport) -> Markup {
     }
 }
 
-fn warnings(context: &Context<'_>, name: &str) -> Markup {
+fn warnings(context: &Context<'_>, name: &str) -> Html {
     let Some(checks) = &context.model.details.server_checks else {
         return html! { p .muted { "They have not been fetched yet." } };
     };

@@ -9,11 +9,11 @@ use crate::client::model::nodes::NodeReport;
 use crate::client::plural::counted;
 use fairlead_proto::model::annotations::DRAIN;
 use fairlead_proto::v1::{HostConditionState, NodeProgress, Pod};
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::collections::BTreeMap;
 
 /// Renders the page.
-pub fn render(context: &Context<'_>) -> Markup {
+pub fn render(context: &Context<'_>) -> Html {
     let (model, terms) = (context.model, context.route.search_terms());
     let all = model.node_reports();
     let is_match = |report: &&NodeReport| matches_all(&search_text(model, report), &terms);

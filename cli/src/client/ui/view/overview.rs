@@ -13,13 +13,13 @@ use crate::client::quorum::describe_missing_quorum;
 use crate::client::ui::route::Page;
 use fairlead_proto::v1::{MemberState, MemberStatus, StatusResponse};
 use fairlead_server::internal::{member_state, state_name};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Maximum number of notes under the verdict.
 const MAX_NOTES: usize = 3;
 
 /// Renders the page.
-pub fn render(context: &Context<'_>) -> Markup {
+pub fn render(context: &Context<'_>) -> Html {
     let model = context.model;
     let (mut sections, nodes, services) = (model.server_sections(), model.node_reports(), model.service_rows());
     sections.extend(model.workload_section());
@@ -50,18 +50,18 @@ pub fn render(context: &Context<'_>) -> Markup {
 }
 
 /// Renders the first lines of `status`.
-fn verdict(overview: &Overview) -> Markup {
+fn verdict(overview: &Overview) -> Html {
     html! {
         p #verdict { strong { (overview.verdict()) } }
         @for note in overview.notes.iter().take(MAX_NOTES) { p .muted { "Note: " (note.describe()) } }
     }
 }
 
-fn tile(title: &Markup, value: &str, note: &Markup) -> Markup {
+fn tile(title: &Html, value: &str, note: &Html) -> Html {
     html! { div .card { dt { (title) } dd .value { (value) } dd .note-line { (note) } } }
 }
 
-fn cluster_tiles(context: &Context<'_>, status: &StatusResponse) -> Markup {
+fn cluster_tiles(context: &Context<'_>, status: &StatusResponse) -> Html {
     if context.model.current_status(context.now).is_none() {
         return html! {
             @for title in ["Quorum", "Leader", "Alarms"] { (tile(&html! { (title) }, "–", &unknown_badge())) }
@@ -82,7 +82,7 @@ fn cluster_tiles(context: &Context<'_>, status: &StatusResponse) -> Markup {
     }
 }
 
-fn health_tile(context: &Context<'_>, page: &Page, title: &str, states: impl Iterator<Item = Health>) -> Markup {
+fn health_tile(context: &Context<'_>, page: &Page, title: &str, states: impl Iterator<Item = Health>) -> Html {
     let states: Vec<Health> = states.collect();
     let counts = html! {
         @if context.is_live() {
@@ -104,7 +104,7 @@ fn state_label(state: MemberState) -> String {
     first.to_ascii_uppercase() + rest
 }
 
-fn members(context: &Context<'_>, status: &StatusResponse) -> Markup {
+fn members(context: &Context<'_>, status: &StatusResponse) -> Html {
     let is_current = context.model.current_status(context.now).is_some();
     let has_leader = is_current && describe_missing_quorum(status).is_none();
     let row = |member: &MemberStatus| {
@@ -144,7 +144,7 @@ fn members(context: &Context<'_>, status: &StatusResponse) -> Markup {
     }
 }
 
-fn node_summary(context: &Context<'_>, nodes: &[NodeReport]) -> Markup {
+fn node_summary(context: &Context<'_>, nodes: &[NodeReport]) -> Html {
     html! {
         ul .chips {
             @for node in nodes.iter().take(PAGE_SIZE) {
@@ -157,14 +157,14 @@ fn node_summary(context: &Context<'_>, nodes: &[NodeReport]) -> Markup {
     }
 }
 
-fn traffic(context: &Context<'_>) -> Markup {
+fn traffic(context: &Context<'_>) -> Html {
     match context.model.traffic_findings() {
         Some(findings) => context.findings(&findings),
         None => html! { p .muted { "Traffic has not been tested yet." } },
     }
 }
 
-fn checks(context: &Context<'_>, sections: &[Section]) -> Markup {
+fn checks(context: &Context<'_>, sections: &[Section]) -> Html {
     html! {
         details #checks .card {
             summary { "All checks of the servers" }

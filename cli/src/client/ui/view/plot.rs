@@ -3,7 +3,7 @@
 use super::components::format_time;
 use crate::client::model::traffic::Point;
 use crate::client::traffic::{format_rate, share};
-use maud::{Markup, html};
+use maud::{Html, html};
 use std::fmt::Write as _;
 
 /// The size of the drawing in its own units. The style sheet stretches it.
@@ -13,7 +13,7 @@ const HEIGHT: f64 = 100.0;
 const MIN_SPAN_MS: i64 = 60_000;
 
 /// Renders the plot with its scale. There must be a point.
-pub fn render(points: &[Point]) -> Markup {
+pub fn render(points: &[Point]) -> Html {
     let (Some(first), Some(last)) = (points.first(), points.last()) else { return html! {} };
     let span_ms = (last.time - first.time).max(MIN_SPAN_MS);
     let highest = |rate: fn(&Point) -> f64| points.iter().map(rate).fold(0.0, f64::max);
@@ -67,7 +67,7 @@ mod tests {
             failures_per_second: 0.0,
             follows_gap,
         };
-        let markup = render(&[point(0, 0.0, true), point(6_000, 40.0, false), point(30_000, 25.0, true)]).0;
+        let markup = render(&[point(0, 0.0, true), point(6_000, 40.0, false), point(30_000, 25.0, true)]).into_string();
         assert!(markup.contains(r#"d="M0.0 100.0h0L100.0 20.0M500.0 50.0h0""#), "{markup}");
         assert!(markup.contains("50.0/s"), "{markup}");
     }

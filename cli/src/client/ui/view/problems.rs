@@ -9,13 +9,13 @@ use crate::client::model::nodes::NodeReport;
 use crate::client::model::services::ServiceRow;
 use crate::client::plural::counted;
 use crate::client::ui::route::{Page, Route};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Maximum number of items of one group, and of nodes named in one item.
 const MAX_LISTED: usize = 10;
 
 /// Renders the list. `nodes` and `services` are ordered by health.
-pub fn render(context: &Context<'_>, sections: &[Section], nodes: &[NodeReport], services: &[ServiceRow]) -> Markup {
+pub fn render(context: &Context<'_>, sections: &[Section], nodes: &[NodeReport], services: &[ServiceRow]) -> Html {
     let has_no_nodes = nodes.is_empty() && context.model.status.is_some() && context.is_live();
     let no_nodes = if has_no_nodes { check::nodes::sections(&[]) } else { Vec::new() };
     let server_items = |level: Level| {
@@ -33,6 +33,7 @@ pub fn render(context: &Context<'_>, sections: &[Section], nodes: &[NodeReport],
         (server_items(Level::Warn))
         (node_items(context, nodes, Level::Warn))
     };
+    let is_empty = items.clone().into_string().is_empty();
     let (badge, verdict) = if !context.is_live() {
         (unknown_badge(), "The current state is not known.")
     } else if context.model.scope.permissions.iter().all(|permissions| permissions.watched().is_empty()) {
@@ -46,13 +47,13 @@ pub fn render(context: &Context<'_>, sections: &[Section], nodes: &[NodeReport],
     };
     html! {
         ul .findings {
-            @if items.0.is_empty() { li .problem { (badge) p { (verdict) } } } @else { (items) }
+            @if is_empty { li .problem { (badge) p { (verdict) } } } @else { (items) }
         }
     }
 }
 
 /// Renders the first few of `items`, and a link to the others.
-fn limit<T>(items: &[T], render: impl Fn(&T) -> Markup, noun: &str, url: &str) -> Markup {
+fn limit<T>(items: &[T], render: impl Fn(&T) -> Html, noun: &str, url: &str) -> Html {
     html! {
         @for item in items.iter().take(MAX_LISTED) { (render(item)) }
         @if items.len() > MAX_LISTED {
@@ -62,7 +63,7 @@ fn limit<T>(items: &[T], render: impl Fn(&T) -> Markup, noun: &str, url: &str) -
 }
 
 /// Renders the nodes whose worst finding has `level`. Nodes with the same finding share an item.
-fn node_items(context: &Context<'_>, nodes: &[NodeReport], level: Level) -> Markup {
+fn node_items(context: &Context<'_>, nodes: &[NodeReport], level: Level) -> Html {
     let mut groups: Vec<(&Finding, Vec<&str>)> = Vec::new();
     for node in nodes {
         let Some(problem) = node.problem().filter(|problem| problem.level == level) else { continue };
@@ -97,12 +98,12 @@ fn node_items(context: &Context<'_>, nodes: &[NodeReport], level: Level) -> Mark
 }
 
 /// Renders the Services that have `health`. Those that only share a problem of the nodes are counted in one item.
-fn service_items(context: &Context<'_>, services: &[ServiceRow], health: Health) -> Markup {
+fn service_items(context: &Context<'_>, services: &[ServiceRow], health: Health) -> Html {
     let (own, shared): (Vec<_>, Vec<_>) =
         services.iter().filter(|row| row.health == health).partition(|row| row.has_own_problem);
     let state = health.label().to_lowercase();
     let list_url = Route { page: Page::Services, health: state.clone(), ..Route::default() }.url();
-    let item = |id: &str, title: Markup, row: &ServiceRow| {
+    let item = |id: &str, title: Html, row: &ServiceRow| {
         html! {
             li .problem id={ "problem-" (id) } {
                 (context.health_badge(health))

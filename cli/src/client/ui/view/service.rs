@@ -12,14 +12,14 @@ use crate::client::output::to_yaml_string;
 use crate::client::revisions::Revision;
 use crate::client::ui::route::{Page, Route};
 use fairlead_proto::v1::NodeProgress;
-use maud::{Markup, html};
+use maud::{Html, html};
 use serde_json::Value;
 
 /// Maximum number of changed fields shown for one revision.
 const MAX_CHANGES: usize = 20;
 
 /// Renders the page.
-pub fn render(context: &Context<'_>, namespace: &str, name: &str) -> Markup {
+pub fn render(context: &Context<'_>, namespace: &str, name: &str) -> Html {
     let model = context.model;
     let list = Route { page: Page::Services, namespace: namespace.to_owned(), ..Route::default() };
     let breadcrumb = html! {
@@ -68,7 +68,7 @@ pub fn render(context: &Context<'_>, namespace: &str, name: &str) -> Markup {
     }
 }
 
-fn programmed(context: &Context<'_>, facts: &ServiceFacts) -> Markup {
+fn programmed(context: &Context<'_>, facts: &ServiceFacts) -> Html {
     let revision = facts.revision();
     let rate = |node: &NodeProgress| match (describe_problem(facts, node, revision), node.acknowledged >= revision) {
         (Some(_), _) if !node.live => (Level::Wrong, "Not live"),
@@ -99,7 +99,7 @@ fn programmed(context: &Context<'_>, facts: &ServiceFacts) -> Markup {
     }
 }
 
-fn history(context: &Context<'_>) -> Markup {
+fn history(context: &Context<'_>) -> Html {
     match context.model.details.histories.get(&context.route.page) {
         Some(Ok(revisions)) if revisions.is_empty() => html! { p .muted { "No change is in the retained history." } },
         Some(Ok(revisions)) => html! { ol .history { @for entry in revisions { (revision(entry)) } } },
@@ -109,7 +109,7 @@ fn history(context: &Context<'_>) -> Markup {
     }
 }
 
-fn revision(revision: &Revision) -> Markup {
+fn revision(revision: &Revision) -> Html {
     let Revision { number, time, author, summary, changes } = revision;
     html! {
         li .revision id={ "revision-" (number) } {

@@ -11,7 +11,7 @@ use crate::client::plural::counted;
 use crate::client::ui::route::{Page, Route};
 use fairlead_proto::model::CLUSTER_IP_NONE;
 use fairlead_proto::model::DEFAULT_NAMESPACE;
-use maud::{Markup, html};
+use maud::{Html, html};
 
 const TYPES: [&str; 4] = ["ClusterIP", "NodePort", "LoadBalancer", "ExternalName"];
 /// Maximum number of addresses, and of ports, in a row.
@@ -28,7 +28,7 @@ readinessProbe: {tcpSocket: {port: 8080}}
 EOF";
 
 /// Renders the page.
-pub fn render(context: &Context<'_>) -> Markup {
+pub fn render(context: &Context<'_>) -> Html {
     let (route, all) = (context.route, context.model.service_rows());
     let terms = route.search_terms();
     let allows = |filter: &str, value: &str| filter.is_empty() || filter.eq_ignore_ascii_case(value);
@@ -69,7 +69,7 @@ pub fn render(context: &Context<'_>) -> Markup {
     }
 }
 
-fn filters(context: &Context<'_>) -> Markup {
+fn filters(context: &Context<'_>) -> Html {
     let Route { namespace, service_type, health, .. } = context.route;
     let mut namespaces: Vec<&str> = context.model.objects.namespaces.keys().map(String::as_str).collect();
     namespaces.extend(Some(namespace.as_str()).filter(|name| !name.is_empty() && !namespaces.contains(name)));
@@ -100,7 +100,7 @@ fn filters(context: &Context<'_>) -> Markup {
     }
 }
 
-fn row(context: &Context<'_>, service: &ServiceRow, nodes: &ServiceFacts) -> Markup {
+fn row(context: &Context<'_>, service: &ServiceRow, nodes: &ServiceFacts) -> Html {
     let (spec, summary) = (service.entry.spec(), &service.entry.summary);
     let problem = context.model.service_problem(service);
     let ports = spec.ports.iter().map(|port| format!("{}/{}", port.port, port.protocol)).collect();
@@ -146,7 +146,7 @@ fn addresses(entry: &ServiceEntry) -> Vec<String> {
 }
 
 /// Says which namespaces are shown, unless all are, and why the one that the page names is not.
-pub fn namespace_notice(context: &Context<'_>) -> Markup {
+pub fn namespace_notice(context: &Context<'_>) -> Html {
     let Some(permissions) = context.model.scope.permissions.as_ref().filter(|it| !it.all_namespaces) else {
         return html! {};
     };
@@ -167,7 +167,7 @@ pub fn namespace_notice(context: &Context<'_>) -> Markup {
 }
 
 /// Shows how to add a Service, if there is none besides the built-in one.
-pub fn first_service_guide(context: &Context<'_>, services: &[ServiceRow]) -> Markup {
+pub fn first_service_guide(context: &Context<'_>, services: &[ServiceRow]) -> Html {
     let is_empty = services.iter().all(|row| (row.namespace, row.name) == (DEFAULT_NAMESPACE, "kubernetes"));
     let watched = context.model.scope.permissions.iter().flat_map(|permissions| permissions.watched()).next();
     let Some(namespace) = watched.filter(|_| is_empty && context.is_live()) else { return html! {} };

@@ -8,10 +8,10 @@ use crate::client::traffic::{
     total,
 };
 use fairlead_proto::v1::{Denial, TrafficFigures, TrafficReport};
-use maud::{Markup, html};
+use maud::{Html, html};
 
 /// Renders the section.
-pub fn render(context: &Context<'_>) -> Markup {
+pub fn render(context: &Context<'_>) -> Html {
     let traffic = context.model.traffic.get(&context.route.page);
     let points = traffic.map_or(&[][..], |traffic| &traffic.points);
     let report = traffic.and_then(|traffic| traffic.report(context.now));
@@ -35,7 +35,7 @@ pub fn render(context: &Context<'_>) -> Markup {
     card("connections", "Connections", &content)
 }
 
-fn denials(denials: &[Denial]) -> Markup {
+fn denials(denials: &[Denial]) -> Html {
     let rows = html! {
         @for [caller, cells @ ..] in denials.iter().take(PAGE_SIZE).map(denial_cells) {
             tr {
@@ -55,7 +55,7 @@ fn denials(denials: &[Denial]) -> Markup {
     }
 }
 
-fn last_minute(report: &TrafficReport) -> Markup {
+fn last_minute(report: &TrafficReport) -> Html {
     let endpoints = html! {
         @for endpoint in report.endpoints.iter().take(PAGE_SIZE) {
             tr {
@@ -96,7 +96,7 @@ fn last_minute(report: &TrafficReport) -> Markup {
     }
 }
 
-fn figure_cells(figures: Option<TrafficFigures>, share: f64) -> Markup {
+fn figure_cells(figures: Option<TrafficFigures>, share: f64) -> Html {
     let TrafficFigures { connections, refused, unanswered, denied, retried, .. } = figures.unwrap_or_default();
     html! {
         td .share { progress value=(format!("{share:.3}")) aria-hidden="true" {} " " (format_share(share)) }
