@@ -147,6 +147,9 @@ fn parse_statement<'a, 'b>(family: Family, tokens: Tokens<'a, 'b>) -> Option<(St
         ["ct", "mark", "&", bits, "==", value, rest @ ..] if is_mark(bits, RETRY_MARKS) && is_mark(value, 0) => {
             (Statement::FirstAttempt(true), rest)
         }
+        ["ct", "mark", "&", bits, "!=", value, rest @ ..] if is_mark(bits, RETRY_MARKS) && !is_mark(value, 0) => {
+            (Statement::FirstAttempt(true), rest)
+        }
         // A traced packet is no retry, so the rest of such a rule has no effect on it.
         ["ct", "mark", "&", bits, "==", ..] if is_mark(bits, RETRY_MARKS) => (Statement::FirstAttempt(false), &[]),
         ["iifname", name, "oifname", other, rest @ ..] if name == other => (Statement::Interface(true), rest),

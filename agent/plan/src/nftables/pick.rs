@@ -1,6 +1,7 @@
 //! The rules of a class's chain, which select a slot and translate the destination to its endpoint.
 //!
-//! A rule that finds no element does not match, so the next one picks again.
+//! A rule that finds no element does not match, so the next one picks again. The rules are kept few, because the kernel
+//! checks each new element of a map against every rule that uses the map.
 //!
 //! A TCP connection that its endpoint has refused comes back with a retry mark. Its first slot was drawn by a hash of its
 //! SYN, so the retry can compute that slot again and take the one after it, or its [detour](super::detour).
@@ -59,26 +60,23 @@ impl Picker {
 
         let mut first_attempt = Vec::from_iter(self.to_remembered_endpoint());
         first_attempt.push(self.to_slot(&first_draw));
-        let first_retry = [
-            self.to_slot(&format!("{hash} offset {FIRST_DETOUR}")),
-            self.to_slot(&format!("{hash} offset 1")),
-            // The first slot follows the last.
-            self.to_slot_zero(),
-        ];
+        let first_retry = [FIRST_DETOUR, 1].map(|offset| self.to_slot(&format!("{hash} offset {offset}")));
         // The remembered endpoint need not be in the hash's slot, so the first retry may have met it again.
         let second_retry = if has_affinity { vec![self.to_slot(&hash)] } else { self.to_second_slot_after(&hash) };
 
         let mut rules: Vec<String> = first_attempt.iter().map(|rule| only_with_mark(0, rule)).collect();
         rules.extend(first_retry.iter().map(|rule| only_with_mark(FIRST_RETRY_MARK, rule)));
         rules.extend(second_retry.iter().map(|rule| only_with_mark(SECOND_RETRY_MARK, rule)));
-        rules.extend(self.to_random_slot());
+        // These two retries skip the random draw. Past the last slot, they thus reach the chain's final rule, for slot 0.
+        let is_other_attempt = [FIRST_RETRY_MARK, SECOND_RETRY_MARK].map(without_mark).join(" ");
+        rules.extend(self.to_random_slot().iter().map(|rule| format!("{is_other_attempt} {rule}")));
         rules
     }
 
     fn to_second_slot_after(&self, hash: &str) -> Vec<String> {
         let is_last_slot = format!("{hash} == {}", self.class.slots - 1);
         let to_slot_one = self.to_slot(&format!("{} offset 1", random(1)));
-        vec![self.to_slot(&format!("{hash} offset 2")), format!("{is_last_slot} {to_slot_one}"), self.to_slot_zero()]
+        vec![self.to_slot(&format!("{hash} offset 2")), format!("{is_last_slot} {to_slot_one}")]
     }
 
     /// Returns `None` without session affinity.
@@ -122,6 +120,10 @@ impl Picker {
 
 fn random(slots: u32) -> String {
     format!("numgen random mod {slots}")
+}
+
+fn without_mark(mark: u32) -> String {
+    format!("ct mark & {RETRY_MARKS:#010x} != {mark:#010x}")
 }
 
 fn only_with_mark(mark: u32, rule: &str) -> String {
