@@ -147,6 +147,7 @@ fn parse_statement<'a, 'b>(family: Family, tokens: Tokens<'a, 'b>) -> Option<(St
         ["ct", "mark", "&", bits, "==", value, rest @ ..] if is_mark(bits, RETRY_MARKS) && is_mark(value, 0) => {
             (Statement::FirstAttempt(true), rest)
         }
+        // This excludes one kind of retry, so a first attempt passes.
         ["ct", "mark", "&", bits, "!=", value, rest @ ..] if is_mark(bits, RETRY_MARKS) && !is_mark(value, 0) => {
             (Statement::FirstAttempt(true), rest)
         }
