@@ -36,7 +36,7 @@ export FAIRLEAD_MEMBER_CACHE := off
 
 .DEFAULT_GOAL := help
 .PHONY: help demo test check test-all test-core test-deploy $(SUITES) record-differential fuzz build deb \
-	tarball dist docs manual build-tests test-api test-package test-arm64 bench bench-programs bench-control-plane bench-kubernetes bench-growth bench-store bench-dataplane bench-dns \
+	tarball dist docs manual prepare-tests build-tests test-api test-package test-arm64 bench bench-programs bench-control-plane bench-kubernetes bench-growth bench-store bench-dataplane bench-dns \
 	bench-failover record-failover bench-pods bench-ui jepsen jepsen-smoke lint lint-rust lint-other rocksdb clean
 
 ##@ Start here
@@ -49,13 +49,7 @@ demo: ## run a demo with three servers, three nodes, an nginx Service, a LoadBal
 check: lint ## run the format check, linters and unit tests (does not need root)
 	@$(STAGE) "unit tests" deploy/build/test.sh unit
 
-test: ## run all tests (needs root; FILTER='test(dns)' selects tests; SHORT=1 skips the slowest, SKIP_UNIT=1 those that `make check` runs)
-	@$(PREPARE) build run vm test
-	@deploy/build/rocksdb.sh
-	@deploy/build/kubectl.sh > /dev/null || echo "make: kubectl is not available, so the tests that use it will fail" >&2
-	@deploy/build/python-client.sh > /dev/null
-	@deploy/vm/kernel.sh > /dev/null || echo "make: the user-mode kernel is not available, so the IPVS tests will fail" >&2
-	@deploy/build/conda.sh grpcurl > /dev/null || echo "make: grpcurl is not available, so the tests that use it will fail" >&2
+test: prepare-tests ## run all tests (needs root; FILTER='test(dns)' selects tests; SHORT=1 skips the slowest, SKIP_UNIT=1 those that `make check` runs)
 	@deploy/build/test.sh $(if $(SKIP_UNIT),integration,all)
 
 build: ## build the release binary, target/release/fairlead
@@ -67,6 +61,15 @@ docs: ## render the manual in target/manual and the Rust API in target/doc; warn
 	@deploy/build/docs.sh
 
 ##@ More tests
+
+# Installs the programs that the tests run.
+prepare-tests:
+	@$(PREPARE) build run vm test
+	@deploy/build/rocksdb.sh
+	@deploy/build/kubectl.sh > /dev/null || echo "make: kubectl is not available, so the tests that use it will fail" >&2
+	@deploy/build/python-client.sh > /dev/null
+	@deploy/vm/kernel.sh > /dev/null || echo "make: the user-mode kernel is not available, so the IPVS tests will fail" >&2
+	@deploy/build/conda.sh grpcurl > /dev/null || echo "make: grpcurl is not available, so the tests that use it will fail" >&2
 
 # Includes the examples, so that CI lints them.
 build-tests:
