@@ -146,7 +146,7 @@ impl FixedRules {
     /// Executes the chain and jump operations in `ops`, and reads the result back.
     pub(super) fn write(&self, ops: &[Op]) -> Result<(), KernelError> {
         for family in Family::ALL {
-            let input = render_restore_input(ops, family);
+            let input = render_restore_input(&self.still_needed(ops, family)?, family);
             if input.is_empty() {
                 continue;
             }
@@ -161,6 +161,17 @@ impl FixedRules {
             result?;
         }
         self.read(ops).map(|_| ())
+    }
+
+    /// Returns `ops` without the jumps of `family` that exist by now, because inserting one again would duplicate it.
+    /// The read that `ops` were planned from may have failed for IPv6, or a firewall may have restored its rules since.
+    fn still_needed(&self, ops: &[Op], family: Family) -> Result<Vec<Op>, KernelError> {
+        let inserts_jump = |op: &Op| matches!(op, Op::Jump { family: op_family, .. } if *op_family == family);
+        if !ops.iter().any(inserts_jump) {
+            return Ok(ops.to_vec());
+        }
+        let (_, jumps) = parse_save_output(&self.save(family)?);
+        Ok(without_jumps(ops, family, &jumps))
     }
 
     fn invalidate_cache(&self) {
@@ -240,6 +251,17 @@ fn jumps_to_our_chain(rule: &str) -> bool {
     is_ours(last) && matches!(words.next(), Some("-j" | "-g"))
 }
 
+/// Returns `ops` without those that insert one of `jumps` in `target_family`.
+fn without_jumps(ops: &[Op], target_family: Family, jumps: &Lines) -> Vec<Op> {
+    let is_listed = |op: &Op| match op {
+        Op::Jump { family, table, chain, line } if *family == target_family => {
+            jumps.get(&(*table, chain.clone())).is_some_and(|lines| lines.contains(line))
+        }
+        _ => false,
+    };
+    ops.iter().filter(|op| !is_listed(op)).cloned().collect()
+}
+
 /// Renders the input for one family's `iptables-restore`; empty if there is nothing to do.
 ///
 /// Chains are declared before any rule refers to them, and deleted last. Each table is one transaction.
@@ -307,6 +329,19 @@ COMMIT
         let served = "-m set --match-set FAIRLEAD-SERVED dst,dst -j ACCEPT".to_owned();
         assert_eq!(chains, Lines::from([(key("FAIRLEAD-INPUT"), vec![served]), (key("FAIRLEAD-EMPTY"), vec![])]));
         assert_eq!(jumps, Lines::from([(key("INPUT"), vec!["-j FAIRLEAD-INPUT".to_owned()])]));
+    }
+
+    #[test]
+    fn jump_that_exists_is_not_inserted_again() {
+        let (_, jumps) = parse_save_output(SAVED);
+        let jump = |family, chain: &str| Op::Jump {
+            family,
+            table: Table::Filter,
+            chain: chain.to_owned(),
+            line: "-j FAIRLEAD-INPUT".to_owned(),
+        };
+        let ops = [jump(Family::V4, "INPUT"), jump(Family::V6, "INPUT"), jump(Family::V6, "FORWARD")];
+        assert_eq!(without_jumps(&ops, Family::V6, &jumps), [jump(Family::V4, "INPUT"), jump(Family::V6, "FORWARD")]);
     }
 
     #[test]
