@@ -27,6 +27,7 @@ MODULE := python3 -B -m
 CONTROL_PLANE_BENCH := $(MODULE) deploy.bench.control_plane $(FAIRLEAD) $(TARGET)/release/examples $(WITH_BASELINE)
 SUITES := test-dns test-failover test-hosts test-tools test-ui
 SELECTION = $(if $(SHORT),--short) $(if $(ONLY),--only '$(ONLY)') $(if $(MODES),--modes $(MODES)) $(if $(JOBS),--jobs $(JOBS))
+SELECTION += $(if $(LONGEST),--longest $(LONGEST))
 # Results count only for the sources and the form that they were obtained with.
 SOURCES = { git rev-parse HEAD; git diff HEAD; git ls-files -z --others --exclude-standard | xargs -0r cat; }
 RECORD ?= $(TARGET)/test-all/$(PROFILE)$(if $(SHORT),-short)-$(shell $(SOURCES) | sha256sum | cut -c 1-12).jsonl
@@ -82,7 +83,7 @@ test-all: ## run every test and scenario, continue where the last run stopped, a
 	@$(BUILD) $(PROFILE)
 	@$(MODULE) deploy.test $(PROGRAM) $(SELECTION) --record $(RECORD) --make '$@ PROFILE=$(PROFILE)$(if $(SHORT), SHORT=1)'
 
-test-core: ## run the scenarios that CI always runs, with the dev build (needs root; SAMPLE=MINUTES adds others, chosen by the commit)
+test-core: ## run CI's core of scenarios with the dev build (needs root; SAMPLE=MINUTES adds others; LONGEST=SECONDS excludes long ones)
 	@$(PREPARE) build
 	@$(MODULE) unittest --quiet deploy.test.test_runner
 	@$(BUILD) dev --bins

@@ -41,6 +41,7 @@ class Runner:
         add("--modes", type=partial(list_of, MODES), default=MODES, metavar="MODE,...", help=", ".join(MODES))
         add("--sample", type=partial(between, 0, 1440), metavar="MINUTES", help="fill this time with further cases")
         add("--sample-seed", default="", metavar="TEXT", help="decides the sample; for example, a commit's hash")
+        add("--longest", type=partial(between, 1, 86400), metavar="SECONDS", help="exclude cases that take longer")
         add("--record", type=Path, metavar="FILE", help="save the results, and skip the cases that have passed there")
         add("--jobs", type=partial(between, 1, 1000), help="cases that run at the same time; default: by the CPUs")
         add("--timeout", type=int, default=45, metavar="SECONDS", help="for Fairlead to apply a change")
@@ -107,6 +108,9 @@ class Runner:
         else:
             patterns = selection.core_patterns() if arguments.short else ["*"]
         jobs = [job for job in jobs if not job.mode or job.mode in arguments.modes]
+        if arguments.longest:
+            for job in selection.longer_than(jobs, arguments.longest):
+                self._excluded.setdefault(job, f"takes longer than the {arguments.longest} s that this run allows")
         selected = selection.matching(jobs, patterns)
         if not arguments.sample:
             return selected

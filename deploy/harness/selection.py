@@ -46,6 +46,10 @@ def expected_seconds(job: Job) -> int:
     return seconds + VM_EXTRA_SECONDS if isinstance(job, VmJob) else seconds
 
 
+def longer_than(jobs: Sequence[Job], seconds: int) -> list[Job]:
+    return [job for job in jobs if expected_seconds(job) > seconds]
+
+
 def sample(jobs: Sequence[Job], seed: str, cpu_seconds: float) -> list[Job]:
     """Returns jobs that together reserve at most `cpu_seconds`. The same seed gives the same jobs."""
     shuffled = sorted(jobs, key=lambda job: hashlib.sha256(f"{seed} {job.name}".encode()).digest())

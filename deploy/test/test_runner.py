@@ -1,9 +1,12 @@
 """Tests how the runner selects, schedules and records its jobs."""
 
+import contextlib
+import io
 import math
 import tempfile
 import unittest
 from pathlib import Path
+from unittest import mock
 
 from deploy.harness import scheduler, selection
 from deploy.harness.jobs import ScriptJob, Settings, VmJob
@@ -19,6 +22,14 @@ def all_jobs():
     runner = Runner(SUITES, None, SCRIPTS)
     runner.arguments.in_vm = None
     return runner.all_jobs()
+
+
+def listed(*flags):
+    runner = Runner(SUITES, None, SCRIPTS)
+    runner.arguments = runner.parser.parse_args(["/bin/true", "--list", *flags])
+    with contextlib.redirect_stdout(io.StringIO()) as output, mock.patch("signal.signal"):
+        runner.run()
+    return {line.split()[0] for line in output.getvalue().splitlines()}
 
 
 def script(command="true", **fields):
@@ -40,6 +51,12 @@ class RunnerTest(unittest.TestCase):
         self.assertNotEqual(sample, selection.sample(jobs, "two", 600))
         self.assertTrue(570 < sum(selection.expected_seconds(job) * job.cpus for job in sample) <= 600)
         self.assertEqual(set(selection.sample(jobs, "one", 10**9)), {job for job in jobs if job.is_sampled})
+
+    def test_longest_excludes_only_the_cases_that_take_longer(self):
+        only = "--only=deploy/tutorial,tools/traefik,dns/musl"
+        short_cases = {"tools/traefik:nftables", "dns/musl:nftables"}
+        self.assertEqual(listed(only), {"deploy/tutorial", *short_cases})
+        self.assertEqual(listed(only, "--longest=60"), short_cases)
 
     def test_jobs_that_disturb_each_other_do_not_overlap(self):
         in_vm = next(job for job in all_jobs() if isinstance(job, VmJob))
