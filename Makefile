@@ -230,7 +230,7 @@ endif
 
 lint-other:
 	@$(PREPARE) lint
-	@$(STAGE) rustfmt cargo fmt --all --check
+	@MAKEFLAGS= $(STAGE) rustfmt cargo fmt --all --check
 	@$(STAGE) "script linters" deploy/build/lint-scripts.sh
 	@$(STAGE) actionlint "$$(deploy/build/conda.sh actionlint)/bin/actionlint"
 	@$(STAGE) cargo-deny deploy/build/deny.sh
