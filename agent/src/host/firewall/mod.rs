@@ -25,7 +25,7 @@ use crate::runtime::disk_worker::{DISK_WAIT, DiskWorker};
 use crate::runtime::last_error::LastError;
 use accept_chains::AcceptChains;
 use fairlead_proto::lock::MutexExt as _;
-use fairlead_proto::v1::HostConditionState;
+use fairlead_proto::v1::{HostCondition, HostConditionState};
 use inbound::Inbound;
 use probes::Context;
 use programs::Rules;
@@ -49,6 +49,8 @@ const REREAD_INTERVAL: Duration = Duration::from_secs(600);
 const MIN_PAUSE: Duration = Duration::from_millis(100);
 /// A check is followed by a pause this many times as long as it took, up to [`MAX_PAUSE`].
 const PAUSE_FACTOR: u32 = 20;
+/// The factor after a check that finds traffic blocked.
+const BLOCKED_PAUSE_FACTOR: u32 = 3;
 const MAX_PAUSE: Duration = Duration::from_secs(60);
 /// Burst allowance: checks may take this long in total before they are throttled, so that an occasional change is seen
 /// immediately.
@@ -224,14 +226,15 @@ impl Firewall {
                 cached = None;
             }
             changes.mark_unchanged();
-            if let Err(error) = self.check(&mut input, &mut cached).await {
+            let condition = self.check(&mut input, &mut cached).await.unwrap_or_else(|error| {
                 let message = format!("the firewall cannot be read: {error}");
-                let unknown = conditions::without_fix(FIREWALL, HostConditionState::Unknown, "Unreadable", &message);
-                self.reporter.set_conditions(vec![unknown]);
-            }
+                conditions::without_fix(FIREWALL, HostConditionState::Unknown, "Unreadable", &message)
+            });
+            let state = condition.state();
+            self.reporter.set_conditions(vec![condition]);
             let elapsed = started.elapsed();
             // Checking a large firewall is slow, so the checks get only a share of the time.
-            let next = budget.spend(elapsed, MAX_PAUSE.min(elapsed * PAUSE_FACTOR), Instant::now().into());
+            let next = budget.spend(elapsed, check_pause(elapsed, state), Instant::now().into());
             sleep_until(Instant::from(next).max(started + MIN_PAUSE)).await;
             tokio::select! {
                 Ok(()) = changes.changed() => cached = None,
@@ -242,9 +245,9 @@ impl Firewall {
         }
     }
 
-    /// Evaluates sample packets of the Services against the firewall's rules, and reports the result. Also publishes
+    /// Evaluates sample packets of the Services against the firewall's rules, and returns the result. Also publishes
     /// the ports that the NAT rules map to containers.
-    async fn check(&self, input: &mut Input, cached: &mut Option<CachedRules>) -> Result<(), String> {
+    async fn check(&self, input: &mut Input, cached: &mut Option<CachedRules>) -> Result<HostCondition, String> {
         // The input is borrowed only briefly, because that blocks the reconcile loop.
         let context;
         let unmapped;
@@ -306,9 +309,7 @@ impl Firewall {
             let warning = confinement::warning(&inputs, &context, &rules.all);
             warning.or_else(|| confinement::condition(&confined, &inputs)).filter(|_| passes).unwrap_or(condition)
         };
-        let condition = self.in_namespace(evaluate).await.map_err(|error| error.to_string())?;
-        self.reporter.set_conditions(vec![condition]);
-        Ok(())
+        self.in_namespace(evaluate).await.map_err(|error| error.to_string())
     }
 
     /// Returns the cached rules if they include all that is needed, and otherwise reads and caches them.
@@ -360,9 +361,25 @@ fn poll_interval(elapsed: Duration) -> Duration {
     (elapsed * POLL_FACTOR).clamp(LEGACY_INTERVAL, RESYNC_INTERVAL)
 }
 
+/// Returns the pause after a check that took `elapsed` and found `state`, once the burst allowance is used up.
+///
+/// A check in the middle of a reload is slow, and finds traffic blocked by half of the rules. The usual pause would keep
+/// that alarm raised for up to a minute after the reload, or after the operator has applied the suggested fix.
+fn check_pause(elapsed: Duration, state: HostConditionState) -> Duration {
+    let factor = if state == HostConditionState::Failing { BLOCKED_PAUSE_FACTOR } else { PAUSE_FACTOR };
+    MAX_PAUSE.min(elapsed * factor)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn blocked_firewall_is_checked_again_sooner() {
+        let pauses = |state| [1, 3, 30].map(|seconds| check_pause(Duration::from_secs(seconds), state).as_secs());
+        assert_eq!(pauses(HostConditionState::Ok), [20, 60, 60]);
+        assert_eq!(pauses(HostConditionState::Failing), [3, 9, 60]);
+    }
 
     #[test]
     fn slow_poll_delays_the_next_by_at_most_a_minute() {
